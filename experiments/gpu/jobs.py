@@ -1,5 +1,6 @@
 """Runs commands as jobs that share one GPU. Each has a time limit and a log."""
 
+import argparse
 import contextlib
 import csv
 import dataclasses
@@ -82,6 +83,20 @@ def turn() -> Iterator[None]:
     with pathlib.Path(tempfile.gettempdir(), f"crossover_jax_gpu_{os.getuid()}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
+
+
+def parse_flags(
+    argv: Sequence[str] | None, description: str | None, models: list[str], usual: list[str], arms: list[str], out: str
+) -> argparse.Namespace:
+    """Parse the flags of a benchmark of models and arms. Without flags, it takes the `usual` models and all arms."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--models", nargs="+", choices=models, default=usual)
+    parser.add_argument("--arms", nargs="+", choices=arms, default=arms)
+    parser.add_argument("--rehearse", action="store_true")
+    parser.add_argument("--out", type=pathlib.Path, default=out)
+    parser.add_argument("--seconds", type=float, default=3600, help="the time limit of each job")
+    parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
+    return parser.parse_args(argv)
 
 
 def measure_all(

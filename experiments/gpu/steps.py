@@ -8,7 +8,6 @@ JAX's mock topology compiles the cluster's program, and skips its collectives. S
 values are not, and nothing waits for a message. The folder --out gets each step's HLO and the times of all its kernels.
 """
 
-import argparse
 import itertools
 import json
 import os
@@ -31,7 +30,7 @@ from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import total_bytes
 from crossover_jax.trainer.planning.programs import AbstractRun
 from experiments.compile_8b import LINES, WORKLOAD
-from experiments.gpu.jobs import PYTHON, ROOT, Command, measure_all, turn
+from experiments.gpu.jobs import PYTHON, ROOT, Command, measure_all, parse_flags, turn
 from experiments.gpu.llama import MODELS, write_config
 from experiments.gpu.timing import Row, time_steps
 from experiments.kernel_times import TimedReplay
@@ -101,14 +100,7 @@ def measure(model: str, arm: str, folder: pathlib.Path, *, is_rehearsal: bool) -
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--models", nargs="+", choices=list(WORKLOADS), default=["160M", "1B", "8B"])
-    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=list(ARMS))
-    parser.add_argument("--rehearse", action="store_true")
-    parser.add_argument("--out", type=pathlib.Path, default="runs/gpu_steps")
-    parser.add_argument("--seconds", type=float, default=3600, help="the time limit of each job")
-    parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
-    args = parser.parse_args(argv)
+    args = parse_flags(argv, __doc__, list(WORKLOADS), ["160M", "1B", "8B"], list(ARMS), out="runs/gpu_steps")
     if args.job:
         print(json.dumps(measure(args.models[0], args.arms[0], pathlib.Path.cwd(), is_rehearsal=args.rehearse)))
         return 0

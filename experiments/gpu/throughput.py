@@ -6,7 +6,6 @@
 Both take the same batch, and AdamW with clipping. The trainer reads Python's sources, and chooses all else itself.
 """
 
-import argparse
 import contextlib
 import itertools
 import json
@@ -27,7 +26,7 @@ from crossover_jax.trainer.hardware.compile_only import gpu_devices
 from crossover_jax.trainer.hardware.gpus import GIB, find_card
 from crossover_jax.trainer.planning.verdicts import PHASES
 from crossover_jax.trainer.preflight import preflight
-from experiments.gpu.jobs import PYTHON, ROOT, Command, measure_all, turn
+from experiments.gpu.jobs import PYTHON, ROOT, Command, measure_all, parse_flags, turn
 from experiments.gpu.llama import MODELS, write_config
 from experiments.gpu.timing import Row, time_steps
 
@@ -87,14 +86,7 @@ ARMS = {"trainer": measure_trainer, "preflight": measure_preflight, "plain": mea
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--models", nargs="+", choices=list(BATCHES), default=["17M", "1B"])
-    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=list(ARMS))
-    parser.add_argument("--rehearse", action="store_true")
-    parser.add_argument("--out", type=pathlib.Path, default="runs/gpu_throughput")
-    parser.add_argument("--seconds", type=float, default=3600, help="the time limit of each job")
-    parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
-    args = parser.parse_args(argv)
+    args = parse_flags(argv, __doc__, list(BATCHES), ["17M", "1B"], list(ARMS), out="runs/gpu_throughput")
     if args.job:
         print(json.dumps(ARMS[args.arms[0]](args.models[0], pathlib.Path.cwd())))
         return 0
