@@ -2,8 +2,8 @@
 
 Most programs need only these names:
 
-* `crossover_adamw` replaces `optax.adamw`, and gossips while the gradient is computed. `with_crossover` adds the same
-  gossip to any other optimizer.
+* `crossover_adamw` replaces `optax.adamw`, and gossips while the gradient is computed. `crossover_muon` replaces
+  `optax.contrib.muon`, and `with_crossover` adds the same gossip to SGD and its like.
 * `diloco` and `allreduce_sgd` are the alternatives: DiLoCo, and ordinary data parallelism. `as_optax` turns them into
   optax optimizers, and also `crossover_sgd`, whose every part you can choose.
 * `make_mesh` gives each worker devices of its own, and `on_devices` puts several workers on each device.
@@ -27,6 +27,7 @@ from crossover_jax.algorithms.algorithm import (
 )
 from crossover_jax.algorithms.building import advised
 from crossover_jax.algorithms.clipping import clip_by_global_norm
+from crossover_jax.algorithms.default import update_correlation
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.final_model import final_model
 from crossover_jax.algorithms.from_adamw import load_adamw_state
@@ -51,8 +52,7 @@ from crossover_jax.algorithms.presets import (
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
 from crossover_jax.algorithms.roles import Role, decay_mask, weight_roles
-from crossover_jax.algorithms.sending_ahead import update_correlation
-from crossover_jax.algorithms.transforms import crossover_adamw, with_crossover
+from crossover_jax.algorithms.transforms import crossover_adamw, crossover_muon, with_crossover
 from crossover_jax.backends import gpus
 from crossover_jax.costs import compiled, plan, traced
 from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole

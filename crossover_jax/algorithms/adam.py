@@ -13,6 +13,7 @@ from crossover_jax._base.axes import Axis, check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.shared_adam import SharedAdamState, measure_moments
 from crossover_jax.algorithms.shared_moment import MAX_FEW_WORKERS, Factors, factor_moment, share_moment, sum_moment
 from crossover_jax.algorithms.sharing import count_workers, find_shared_axes, mean_together
 from crossover_jax.algorithms.sketches import (
@@ -38,6 +39,11 @@ class ScaleByGossipAdamState(NamedTuple):
     nu: PyTree
     signal: PyTree  # Σ EMA(q) of each leaf, shape=(), dtype=float32
     last: OwnGradient  # a tuple with a `History` of sketches for each leaf
+
+
+def is_adam_state(node: Any) -> bool:
+    """Whether a node is the state of `scale_by_gossip_adam`, inside the default gossip or outside."""
+    return isinstance(node, ScaleByGossipAdamState | SharedAdamState)
 
 
 def gossip_adamw(
@@ -148,7 +154,7 @@ def scale_by_gossip_adam(
 
     def update(
         updates: PyTree, state: Any, params: PyTree = None, *, worker_axes: Axis | None = None, **extra: Any
-    ) -> tuple[PyTree, ScaleByGossipAdamState]:
+    ) -> tuple[PyTree, Any]:
         del params, extra
         check_num_workers(num_workers)
         count = jnp.asarray(optax.safe_increment(state.count))
@@ -160,64 +166,82 @@ def scale_by_gossip_adam(
             ahead = optax.tree.bias_correction(mu, b1, jnp.asarray(optax.safe_increment(count)))
             m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
 
-        # Only statistics are taken of stacks. Stacked moments would stay in memory until the update proves finite.
-        grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
-        earlier_nu = treedef.flatten_up_to(state.nu)
-        stacks, kept = Stacks(grads, earlier_nu), list(zip(state.signal, state.last.tree, strict=True))
-        grads, earlier_nu, before = map(stacks.stack, (grads, earlier_nu, kept))
-        shared = [None] * len(grads)
-        if count_workers(axes) == num_workers > 1:
-            # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
-            own = stacks.map(make_message, [history for _, history in before])
-            sum_moments = partial(with_auto_axes, partial(stacks.map, sum_moment), pin_layouts(earlier_nu))
-
-            def share() -> tuple[Any, ...]:
-                sums = sum_moments()
-                own_sums = sums if num_workers <= MAX_FEW_WORKERS else [[] for _ in sums]
-                return *mean_together((own, sums), axes), own_sums
-
-            shared = zip(own, *after_gradient(share, grads), strict=True)
-
-        def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
-            """Return a leaf's new signal and history, and how its second moment is corrected."""
-            (signal, history), square, earlier_total, factors = before, inner_product(grad, grad), _sum(nu), None
-            total = optax.tree.bias_correction(b2 * earlier_total + (1 - b2) * square, b2, count)
-            if shared:  # the signal and the sums are of the gradients before this one
-                own, mean, sums, own_sums = shared
-                signal = _start_signal(signal, history, earlier_total)
-                history, q = read_mean(history, grad, own, mean, num_workers)
-                signal = b2 * signal + (1 - b2) * q
-                r = signal / jnp.maximum(earlier_total, 1e-30)
-                factors = factor_moment(sums, own_sums, grad.shape, total, earlier_total)
-            else:
-                history = update_history(history, grad)
-                q = estimate_signal_share(history, num_workers) * square
-                signal = b2 * signal + (1 - b2) * q
-                # There is one q less than there are gradients.
-                r = signal / (1 - b2 ** jnp.maximum(state.count, 1)) / jnp.maximum(total, 1e-30)
-            # Without a signal there are no two gradients yet: the first ones may be zero, or left out.
-            r = jnp.where(signal == 0, 1.0, jnp.clip(r, 0, 1))
-            # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
-            r = jnp.where(jnp.isfinite(total), r, jnp.nan)
-            return (signal, history), (1 / num_workers + (1 - 1 / num_workers) * r, factors)
-
-        results = stacks.unstack(stacks.map(measure, grads, earlier_nu, before, shared), [(each, ()) for each in kept])
-        leaves = zip(*map(treedef.flatten_up_to, (m_hat, v_hat)), results, strict=True)
-        divide = partial(_divide, eps=eps, eps_root=eps_root, num_workers=num_workers)
-        steps = [None if m is None else divide(m, v, *correction) for m, v, (_, correction) in leaves]
-        signals, histories = (tuple(after[k] for after, _ in results) for k in range(2))
-        return treedef.unflatten(steps), ScaleByGossipAdamState(
-            count, optax.tree.cast(mu, mu_dtype), nu, signals, OwnGradient(histories)
+        (grads, treedef), new = (
+            jax.tree.flatten(updates, is_leaf=is_none),
+            {"mu": optax.tree.cast(mu, mu_dtype), "nu": nu},
         )
+        arguments = grads, treedef.flatten_up_to(state.nu), state, b2, count, num_workers
+        corrections, state = (
+            measure_moments(*arguments) if isinstance(state, SharedAdamState) else _measure(*arguments, axes)
+        )
+        leaves = zip(*map(treedef.flatten_up_to, (m_hat, v_hat)), corrections, strict=True)
+        divide = partial(_divide, eps=eps, eps_root=eps_root, num_workers=num_workers)
+        steps = [None if m is None else divide(m, v, *correction) for m, v, correction in leaves]
+        return treedef.unflatten(steps), state._replace(count=count, **new)
 
     return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))
 
 
+def _measure(
+    grads: list[Any],
+    earlier_nu: list[Any],
+    state: ScaleByGossipAdamState,
+    b2: Scalar,
+    count: jax.Array,
+    num_workers: int,
+    axes: tuple[str, ...],
+) -> tuple[list[Any], ScaleByGossipAdamState]:
+    """Do as `shared_adam.measure_moments`, outside of the default gossip: by an all-reduce of its own, or by none."""
+    # Only statistics are taken of stacks. Stacked moments would stay in memory until the update proves finite.
+    stacks, kept = Stacks(grads, earlier_nu), list(zip(state.signal, state.last.tree, strict=True))
+    grads, earlier_nu, before = map(stacks.stack, (grads, earlier_nu, kept))
+    shared = [None] * len(grads)
+    if count_workers(axes) == num_workers > 1:
+        # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
+        own = stacks.map(make_message, [history for _, history in before])
+        sum_moments = partial(with_auto_axes, partial(stacks.map, sum_moment), pin_layouts(earlier_nu))
+
+        def share() -> tuple[Any, ...]:
+            sums = sum_moments()
+            own_sums = sums if num_workers <= MAX_FEW_WORKERS else [[] for _ in sums]
+            return *mean_together((own, sums), axes), own_sums
+
+        shared = zip(own, *after_gradient(share, grads), strict=True)
+
+    def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
+        """Return a leaf's new signal and history, and how its second moment is corrected."""
+        (signal, history), square, earlier_total, factors = before, inner_product(grad, grad), _sum(nu), None
+        total = optax.tree.bias_correction(b2 * earlier_total + (1 - b2) * square, b2, count)
+        if shared:  # the signal and the sums are of the gradients before this one
+            own, mean, sums, own_sums = shared
+            signal = _start_signal(signal, history, earlier_total)
+            history, q = read_mean(history, grad, own, mean, num_workers)
+            signal = b2 * signal + (1 - b2) * q
+            r = signal / jnp.maximum(earlier_total, 1e-30)
+            factors = factor_moment(sums, own_sums, grad.shape, total, earlier_total)
+        else:
+            history = update_history(history, grad)
+            q = estimate_signal_share(history, num_workers) * square
+            signal = b2 * signal + (1 - b2) * q
+            # There is one q less than there are gradients.
+            r = signal / (1 - b2 ** jnp.maximum(state.count, 1)) / jnp.maximum(total, 1e-30)
+        # Without a signal there are no two gradients yet: the first ones may be zero, or left out.
+        r = jnp.where(signal == 0, 1.0, jnp.clip(r, 0, 1))
+        # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
+        r = jnp.where(jnp.isfinite(total), r, jnp.nan)
+        return (signal, history), (r, factors)
+
+    results = stacks.unstack(stacks.map(measure, grads, earlier_nu, before, shared), [(each, ()) for each in kept])
+    signals, histories = (tuple(after[k] for after, _ in results) for k in range(2))
+    return [correction for _, correction in results], state._replace(signal=signals, last=OwnGradient(histories))
+
+
 @partial(jax.jit, static_argnames="num_workers", inline=True)  # traced once for each shape
 def _divide(
-    m: Any, v: Any, share: jax.Array, factors: Factors | None, *, eps: Scalar, eps_root: Scalar, num_workers: int
+    m: Any, v: Any, r: jax.Array, factors: Factors | None, *, eps: Scalar, eps_root: Scalar, num_workers: int
 ) -> jax.Array:
-    """Return Adam's step for a second moment of which only `share` counts."""
+    """Return Adam's step for a second moment of which the share `r` is signal, and the rest noise."""
+    share = 1 / num_workers + (1 - 1 / num_workers) * r
     if jnp.finfo(v.dtype).maxexp < jnp.finfo(jnp.float32).maxexp:
         m = jnp.where(jnp.isfinite(v), m, jnp.nan)  # it can overflow before its sum in float32 does
     v = share_moment(v, factors, num_workers) if factors else v

@@ -7,8 +7,10 @@ from jax.typing import DTypeLike
 
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_relative
+from crossover_jax.algorithms.default import default_algorithm
+from crossover_jax.algorithms.default_step import Options
 from crossover_jax.algorithms.diloco import diloco
-from crossover_jax.algorithms.low_rank_mean import with_exact_means
+from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.presets import allreduce_sgd, crossover, crossover_sgd, take_hops
 from crossover_jax.algorithms.sharing import sharing_over
@@ -44,21 +46,22 @@ def build_exchange(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Algorithm:
-    """Join an optimizer to an exchange. The options are those of `crossover_sgd`.
-
-    A reference that follows the model is kept in bfloat16, whatever `reference_dtype` says.
-    """
+    """Join an optimizer to an exchange. The options are those of `crossover_sgd`."""
     n, wire = exchange.num_workers, exchange.wire
     if exchange.kind == "allreduce":
         return allreduce_sgd(optimizer, axis, specs=specs, wire=wire)
     if exchange.kind == "diloco":
         stream = exchange.stream > 1
         return diloco(optimizer, every=exchange.every, stream=stream, wire=wire or "float32", axis=axis, specs=specs)
-    optimizer = sharing_over(optimizer, None if exchange.shares_moment else ())
-    relative, follows = exchange.reference is not None, exchange.reference == "following"
-    reference_dtype = "bfloat16" if follows else reference_dtype if relative else None
-    deltas: dict[str, Any] = {"relative": relative, "reference_dtype": reference_dtype}
     selection: dict[str, Any] = {"axis": axis, "leaves": leaves, "specs": specs}
+    if exchange.reference == "following":
+        rest = {"all_pairs": all_pairs if exchange.overlap else None, "peers": exchange.peers, "collective": collective}
+        options = Options(exchange.overlap, exchange.stream, exchange.rank, wire, **rest, **selection)
+        return default_algorithm(optimizer, options)
+    optimizer = sharing_over(optimizer, None if exchange.shares_moment else ())
+    relative = exchange.reference is not None
+    reference_dtype = reference_dtype if relative else None
+    deltas: dict[str, Any] = {"relative": relative, "reference_dtype": reference_dtype}
     if exchange.kind == "outer":
         outer_optimizer = optax.sgd(0.7, momentum=0.5, nesterov=True)
         algorithm = outer(optimizer, outer_optimizer, crossover(n, wire=wire, **selection), exchange.every, **deltas)
@@ -73,6 +76,4 @@ def build_exchange(
         algorithm = (
             mix_relative(optimizer, mix, reference_dtype=reference_dtype) if relative else mix_after(optimizer, mix)
         )
-    if exchange.rank == 0 and not follows:
-        return algorithm
-    return with_exact_means(algorithm, exchange.rank, follows=follows, **selection)
+    return with_low_rank_mean(algorithm, exchange.rank, axis=axis, leaves=leaves)

@@ -13,14 +13,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
-from crossover_jax._base.axes import axis_or_default, vary
 from crossover_jax._base.leaves import PyTree, travels, widened
+from crossover_jax.algorithms.adam import is_adam_state
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, find_momenta
-from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, difference
-from crossover_jax.algorithms.sending_ahead import cosine, update_correlation
-from crossover_jax.backends.gpus import after_exchange
+from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer
+from crossover_jax.algorithms.sending_ahead import cosine
 from crossover_jax.exchange.intervals import Step
 
 # Pairs of a cosine between successive steps, and what holds there. In calm training it is near the momentum.
@@ -28,38 +26,44 @@ HELD_SHARES = (0.2, 0.5), (0.5, 0.0)
 MIXED_SHARES = (-0.25, 0.15), (0.0, 1.0)
 
 
-def with_damping(
-    build: Callable[[Optimizer], Algorithm], optimizer: Optimizer, *, mixes_less: bool, axis: str | None
-) -> Algorithm:
-    """Return `build(optimizer)`, damped if the optimizer keeps anything in the shape of the parameters.
+def find_held_share(old: PyTree, new: PyTree, params: PyTree) -> jax.Array | None:
+    """Return the share of an update to hold back, from an optimizer's state before and after a step.
 
-    `mixes_less` is for overlapped gossip, and all-reduces one number.
+    Returns None without a momentum. Adam's does not count, since an oscillation shortens its steps.
     """
+
+    def find_heavy_balls(state: PyTree) -> list[PyTree]:
+        return find_momenta(
+            jax.tree.map(lambda x: None if is_adam_state(x) else x, state, is_leaf=is_adam_state), params
+        )
+
+    if not (cosines := list(map(cosine, find_heavy_balls(old), find_heavy_balls(new)))):
+        return None
+    return _interpolate(jnp.stack([jnp.where(each == 0, 1, each) for each in cosines]).min(), HELD_SHARES)  # 0: none
+
+
+def find_mixed_share(correlation: jax.Array) -> jax.Array:
+    """Return by how much overlapped gossip without a low-rank mean scales its change."""
+    return _interpolate(correlation, MIXED_SHARES)
+
+
+def with_damping(build: Callable[[Optimizer], Algorithm], optimizer: Optimizer) -> Algorithm:
+    """Return `build(optimizer)`, damped if the optimizer has a momentum. The default gossip damps by itself."""
     optimizer = as_optimizer(optimizer)
 
     def update(grads: PyTree, state: PyTree, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
-        parts = []  # of the update, before and after the exchange
+        held = []
 
         def hold_back(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
             updates, new = optimizer.update(updates, state, params, **extra)
-            if cosines := list(map(cosine, find_momenta(state, params), find_momenta(new, params))):
-                least = jnp.stack([jnp.where(each == 0, 1, each) for each in cosines]).min()  # 0 is undefined
-                held = _scale(_interpolate(least, HELD_SHARES), updates)
-                updates = jax.tree.map(lambda u, h: u - h if travels(u) else u, updates, held)
-                parts.extend([updates, held])
+            if (share := find_held_share(state, new, params)) is not None:
+                held.append(_scale(share, updates))
+                updates = jax.tree.map(lambda u, h: u - h if travels(u) else u, updates, held[0])
             return updates, new
 
         algorithm = build(optax.GradientTransformationExtraArgs(optimizer.init, hold_back))
         mixed, state = algorithm.update(grads, state, params, step, **extra)
-        if not parts:
-            return mixed, state
-        if mixes_less:
-            name, smallest = axis_or_default(axis), jnp.asarray(min(jax.tree.leaves(mixed), key=jnp.size))
-            correlation = vary(lax.pmean(after_exchange(update_correlation(state), smallest), name), name)
-            unmixed, _ = apply_if_finite(params, parts[0], (), ())
-            back = jax.tree.map(lambda x, y: difference(x, y) if travels(x) else x, unmixed, mixed)
-            mixed = optax.apply_updates(mixed, _scale(1 - _interpolate(correlation, MIXED_SHARES), back))
-        return apply_if_finite(mixed, parts[1], (), ())[0], state
+        return apply_if_finite(mixed, held[0], (), ())[0] if held else mixed, state
 
     return build(optimizer)._replace(update=update)
 

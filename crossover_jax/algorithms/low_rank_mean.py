@@ -10,7 +10,7 @@ all-reduce finds the bases, and a second one these projections. Factors are stor
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -21,13 +21,11 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
-from crossover_jax._base import marks
-from crossover_jax._base.axes import axis_or_default, check_axis, set_temporarily
+from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.checksum import checksum_of_words
-from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
+from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
-from crossover_jax.algorithms.references import put_slice, take_slice
 from crossover_jax.backends.gpus import add_barrier, after_exchange, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import (
@@ -41,9 +39,9 @@ from crossover_jax.costs.exact_means import (
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.means import distances_to_mean, sum_together
 from crossover_jax.exchange.packing import Leaves, sent_leaf_indices
-from crossover_jax.exchange.shards import map_shards, map_stacked_shards, with_auto_axes
+from crossover_jax.exchange.shards import map_shards, with_auto_axes
 
-Values = tuple[list[Array], list[Array], list[Array]]  # stacks of small leaves, of matrices, and of slices
+Values = tuple[list[Array], list[Array]]  # stacks of small leaves, and of matrices
 Factors = tuple[Array, Array]  # one along the rows of a leaf's matrices, and one along their columns
 RIDGE = 1e-3  # directions weaker than this, relative to the strongest, are mostly rounding errors, and fade out
 _einsum = partial(jnp.einsum, precision=lax.Precision.HIGHEST)  # workers differ only in the low bits of their weights
@@ -87,100 +85,67 @@ def with_low_rank_mean(
             "`crossover_sgd(optimizer, n)`, without `as_optax`."
         )
 
-    return algorithm if rank == 0 else with_exact_means(algorithm, rank, axis=axis, leaves=leaves)
-
-
-def with_exact_means(
-    algorithm: Algorithm,
-    rank: int | None,
-    *,
-    follows: bool = False,
-    axis: str | None = None,
-    leaves: Leaves = None,
-    specs: PyTree = None,
-) -> Algorithm:
-    """Add the low-rank mean to an algorithm, and with `follows` let the reference of `mix_relative` follow the model.
-
-    The reference's slices ride in the mean's second all-reduce. Without a mean, they take that all-reduce alone.
-    """
-    if rank is not None:
-        at_least(0, rank=rank)
-    has_marks = marks.ARE_NEEDED.get()
-
     def update(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
         check_axis(name := axis_or_default(axis))
         old, n = jax.tree.leaves(params), lax.axis_size(name)
         chosen = [i for i in sent_leaf_indices(params, leaves) if old[i].size and not jnp.iscomplexobj(old[i])]
         used_rank = default_rank([old[i].shape for i in chosen], n) if rank is None else rank
-        averaged = chosen if used_rank and n > 1 else []
-        if not (averaged or (chosen and follows)):
+        if not (chosen and used_rank and n > 1):
             return algorithm.update(grads, state, params, step, **extra)
-        leaf_specs = broadcast_specs(specs, params)
 
         def group(indices: Collection[int]) -> Stacks:
-            return Stacks([x if i in indices else None for i, x in enumerate(old)], keys=leaf_specs)
+            return Stacks([x if i in indices else None for i, x in enumerate(old)])
 
-        small = {i for i in averaged if is_averaged_whole(old[i].shape, used_rank)}
-        vectors, matrices, renewed = group(small), group({*averaged} - small), group({*chosen} if follows else ())
+        small = {i for i in chosen if is_averaged_whole(old[i].shape, used_rank)}
+        vectors, matrices = group(small), group({*chosen} - small)
         spans = matrices.stack(jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1))
-        if averaged:
-            spans = with_auto_axes(partial(_find_spans, matrices=matrices, rank=used_rank), spans, step)
-            grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
-        # Renewals make unequal references agree, so no step needs a further all-reduce to compare them.
-        with set_temporarily(marks.ALWAYS_COMPARES, marks.ALWAYS_COMPARES.get() and not follows):
-            params, state = algorithm.update(grads, state, params, step, **extra)
+        spans = with_auto_axes(partial(_find_spans, matrices=matrices, rank=used_rank), spans, step)
+        grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
+        params, state = algorithm.update(grads, state, params, step, **extra)
         weights, treedef = jax.tree.flatten(params)
-
-        def map_renewed(function: Callable[..., Array], *stacks: list[Array]) -> list[Array]:
-            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
-            return map_stacked_shards(function, renewed, stacks, leaf_specs, name, jnp.asarray(step))
-
-        agreed_vectors, agreed_matrices, slices = with_auto_axes(
+        agreed_vectors, agreed_matrices = with_auto_axes(
             partial(_agree, stacks=matrices, axis=name),
-            (vectors.stack(weights), matrices.stack(weights), map_renewed(take_slice, renewed.stack(weights))),
+            (vectors.stack(weights), matrices.stack(weights)),
             spans,
             matrices.stack(add_barrier(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
             keeps_sharding=True,
         )
-        if follows:
-            reference = treedef.flatten_up_to(state.reference)
-            reference = renewed.unstack(map_renewed(put_slice, renewed.stack(reference), slices), reference)
-            reference = treedef.unflatten(reference)
-            state = state._replace(
-                reference=marks.mark_successors(reference, state.reference) if has_marks else reference
-            )
         return treedef.unflatten(matrices.unstack(agreed_matrices, vectors.unstack(agreed_vectors, weights))), state
 
-    return algorithm._replace(update=update)
+    return algorithm if rank == 0 else algorithm._replace(update=update)
+
+
+def draw_starts(step: Step, rank: int, shapes: Sequence[Shape]) -> Array:
+    """Draw this step's Ω, long enough for the rows and the columns of all these leaves."""
+    longest = max((max(shape) for shape in shapes if not is_averaged_whole(shape, rank) and rank), default=0)
+    return jax.random.normal(jax.random.fold_in(jax.random.key(0), step), (rank, longest), jnp.float32)
 
 
 def _find_spans(grads: list[Array], step: Step, *, matrices: Stacks, rank: int) -> list[Factors]:
     """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each stack of leaves."""
-    longest = max((max(shape) for shape in matrices.shapes), default=0)
-    omega = jax.random.normal(jax.random.fold_in(jax.random.key(0), step), (rank, longest), jnp.float32)
-    return matrices.map(lambda grad: _iterate(grad, omega), grads)
+    omega = draw_starts(step, rank, matrices.shapes)
+    return optax.tree.cast(matrices.map(lambda grad: iterate(grad, omega), grads), jnp.float16)
 
 
 @jax.named_scope(SCOPE)
 def _agree(values: Values, spans: list[Factors], old: list[Array], *, stacks: Stacks, axis: str) -> Values:
-    """Average small leaves whole, matrices along the mean of their spans, and the reference's slices."""
-    (vectors, matrices, slices), n = values, lax.axis_size(axis)
+    """Average small leaves whole, and matrices along the mean of their spans."""
+    (vectors, matrices), n = values, lax.axis_size(axis)
     if spans:
         spans = after_exchange(spans, min(vectors + matrices, key=jnp.size))
-    bases = _orthonormalize_together(sum_together(spans, axis), axis)
+    bases = orthonormalize_together(sum_together(spans, axis), axis)
     wide_vectors, wide = ([x.astype(widened(x.dtype)) for x in each] for each in (vectors, matrices))
-    own = wide_vectors, stacks.map(_project, wide, bases)
-    others = stacks.map(_hash_zeros, old, matrices), [x / n for x in slices]
-    (changes, distances), (bits, slices) = distances_to_mean(own, axis, others)
+    own = wide_vectors, stacks.map(project, wide, bases)
+    (changes, distances), bits = distances_to_mean(own, axis, stacks.map(_hash_zeros, old, matrices))
 
     def move(x: Array, distances: Factors, bases: Factors, bits: Array) -> Array:
-        return x + _spare_zeros(_lift(distances, bases, x.shape), x, bits, n)
+        return x + _spare_zeros(lift(distances, bases, x.shape), x, bits, n)
 
     agreed = list(map(jnp.add, wide_vectors, changes)), stacks.map(move, wide, distances, bases, bits)
-    return *jax.tree.map(lambda x, like: x.astype(like.dtype), agreed, (vectors, matrices)), slices
+    return jax.tree.map(lambda x, like: x.astype(like.dtype), agreed, values)
 
 
-def _orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
+def orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
     """Orthonormalize spans `[..., rank, length]`, in one loop for all of about the same length.
 
     Each device does so for all spans. Left to itself, XLA would shard the loop, and all-reduce in each of its rounds.
@@ -214,7 +179,7 @@ def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
 
 
 @partial(jax.jit, inline=True)
-def _iterate(grad: Array, omega: Array) -> Factors:
+def iterate(grad: Array, omega: Array) -> Factors:
     """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
     num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
     starts = [jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths]
@@ -224,8 +189,8 @@ def _iterate(grad: Array, omega: Array) -> Factors:
         return jnp.where(jnp.isfinite(y), y, 0)
 
     grad = grad.astype(jnp.float32)
-    rows, columns = _project(grad, jax.tree.map(normalize, _project(grad, starts)))
-    return normalize(rows).astype(jnp.float16), normalize(columns).astype(jnp.float16)
+    rows, columns = project(grad, jax.tree.map(normalize, project(grad, starts)))
+    return normalize(rows), normalize(columns)
 
 
 @partial(jax.jit, inline=True)
@@ -249,7 +214,7 @@ def _orthonormalize(span: Array) -> Array:
 
 
 @partial(jax.jit, inline=True)
-def _project(x: Array, bases: Sequence[Array]) -> Factors:
+def project(x: Array, bases: Sequence[Array]) -> Factors:
     """Return X V, which lies along the rows, and Uᵀ X, which lies along the columns."""
     (u, u_axes), (v, v_axes) = _unflatten([basis.astype(x.dtype) for basis in bases], x.shape)
     axes = list(range(x.ndim))
@@ -258,7 +223,7 @@ def _project(x: Array, bases: Sequence[Array]) -> Factors:
 
 
 @partial(jax.jit, static_argnames="shape", inline=True)
-def _lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
+def lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
     """Return U Uᵀ D + (I − U Uᵀ) D V Vᵀ from D V and Uᵀ D, by a single product of the leaf's size."""
     (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)
     rest = dv - _einsum("srm,srk->skm", u, _einsum("srn,skn->srk", ud, v))

@@ -1,7 +1,6 @@
 """Exchanges weight deltas from a shared reference, since they lose less to quantization than whole weights do.
 
-The reference is a copy of the parameters that is equal on all workers. It begins as the initial weights, and *follows*
-the model if each step renews a thin slice of it from the workers' mean.
+The reference is a copy of the parameters that is equal on all workers. It begins as the initial weights.
 """
 
 from functools import partial
@@ -9,14 +8,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 from jax.typing import DTypeLike
 
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.backends.gpus import add_barrier, own_zero
 from crossover_jax.backends.stacks import Stacks
-from crossover_jax.costs.exact_means import find_slice
 from crossover_jax.exchange.changes import zero_nonfinite
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
@@ -136,35 +133,3 @@ def _largest_delta(x: jax.Array, reference: jax.Array) -> jax.Array:
 def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, rounding: jax.Array) -> jax.Array:
     is_mixing = jnp.abs(change) > rounding
     return jnp.where((x != own_zero(x)) | (reference == own_zero(reference)) | is_mixing, change, own_zero(change))
-
-
-@partial(jax.jit, inline=True)
-def take_slice(x: jax.Array, step: jax.Array) -> jax.Array:
-    """Return the slice of a leaf that renews its reference at this step, for a mean over the workers.
-
-    Zeros become infinite, so that the mean shows where any worker has one.
-    """
-    if x.ndim:
-        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step)))
-    return jnp.where(x == 0, jnp.inf, x.astype(widened(x.dtype)))
-
-
-@partial(jax.jit, inline=True)
-def put_slice(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
-    """Renew the reference from the mean of `take_slice`. Where a worker has a zero or a NaN, whole weights are sent."""
-    mean = _saturating_cast(jnp.where(jnp.isfinite(mean), mean, 0), reference.dtype)
-    if not reference.ndim:
-        return mean
-    start, _, axis = _place_slice(reference.shape, step)
-    return lax.dynamic_update_slice_in_dim(reference, _in_row_order(mean), start, axis)
-
-
-def _in_row_order(x: jax.Array) -> jax.Array:
-    """Keep XLA from spreading the layout in which a slice is gathered to its whole leaf, which it would then copy."""
-    return lax.optimization_barrier(x.reshape(-1)).reshape(x.shape)
-
-
-def _place_slice(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
-    """Return the start, the thickness and the axis of this step's slice. The last one overlaps with the one before."""
-    axis, thickness = find_slice(shape)
-    return step % -(-shape[axis] // thickness) * thickness, thickness, axis

@@ -48,33 +48,6 @@ def is_ahead_state(node: PyTree) -> bool:
     return isinstance(node, AheadState)
 
 
-def update_correlation(state: PyTree) -> jax.Array:
-    """Return each worker's correlation between successive updates, which shows whether overlapped gossip oscillates.
-
-    It is a moving average of their cosine over about ten steps, and normally near the optimizer's momentum. If it is
-    below −0.2 while the loss rises, lower the learning rate, or leave out `overlap`. Reading it sends nothing.
-
-    Args:
-      state: a tree that holds the state of one `crossover_sgd(..., overlap=True)`, such as a `TrainState`.
-
-    Returns:
-      A number between −1 and 1 for each worker of `state`.
-
-    >>> import crossover_jax as cj
-    >>> algorithm = cj.crossover_sgd(optax.sgd(0.1), 2, overlap=True)
-    >>> update_correlation(cj.copies(algorithm.init(jnp.zeros(3)), 2)).tolist()
-    [0.0, 0.0]
-    """
-    states = list(filter(is_ahead_state, jax.tree.leaves(state, is_leaf=is_ahead_state)))
-    if len(states) != 1:
-        raise ValueError(
-            f"`state` must hold the state of one `crossover_sgd(..., overlap=True)`, got {len(states)}: pass that "
-            "optimizer's state. For other algorithms, watch `consensus_distance`."
-        )
-    (correlation,) = jax.tree.leaves(states[0].correlation)  # flax.nnx wraps it in a variable
-    return correlation
-
-
 def with_last_update(
     optimizer: optax.GradientTransformationExtraArgs, leaves: Leaves
 ) -> optax.GradientTransformationExtraArgs:
@@ -103,7 +76,7 @@ def mix_ahead(
 
     With a `reference` that all workers share, y is sent as its delta from that.
     """
-    factor = choose_lead(mix) * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
+    factor = scale_lead(choose_lead(mix), correlation)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:
@@ -127,12 +100,23 @@ def mix_ahead(
     return jax.tree.map(add_change, params, last_update, changes)
 
 
+def scale_lead(longest: float, correlation: jax.Array) -> jax.Array:
+    """Return the prediction factor for this correlation between successive updates."""
+    return longest * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
+
+
 def choose_lead(mix: Mix) -> float:
-    """Return how many updates ahead a worker sends. A segment of a stream waits for several steps."""
-    if not isinstance(mix.function, Rounds) or mix.function.pool.receive_from.shape[1] > 1:
+    if not isinstance(mix.function, Rounds):
         return SHORT_LEAD
-    table, lead = mix.function.table, LEAD if mix.function.pool.num_workers > 2 else SHORT_LEAD
-    return min(max(lead, table.size / max(1, (table >= 0).sum().item())), LONG_LEAD)
+    table, (_, peers, num_workers) = mix.function.table, mix.function.pool.receive_from.shape
+    return find_longest_lead(num_workers, peers, table.size / max(1, (table >= 0).sum().item()))
+
+
+def find_longest_lead(num_workers: int, peers: int, stream: float) -> float:
+    """Return how many updates ahead a worker sends. A segment of a stream waits for several steps."""
+    if peers > 1:
+        return SHORT_LEAD
+    return min(max(LEAD if num_workers > 2 else SHORT_LEAD, stream), LONG_LEAD)
 
 
 def _change_from_mixing(mix: Mix, tree: PyTree, step: Step) -> PyTree:

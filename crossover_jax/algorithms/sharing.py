@@ -7,19 +7,22 @@ often, or along another axis, says so by optax's extra argument `worker_axes`.
 import math
 from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
 import optax
 from jax import lax
 
 from crossover_jax._base.axes import Axis, all_axes, is_bound
 from crossover_jax._base.leaves import PyTree, contains_node, is_own_gradient
 from crossover_jax.algorithms.optimizers import as_optimizer
+from crossover_jax.algorithms.statistics import PostedStatistics, Statistics, to_vector
 from crossover_jax.algorithms.wrappers import check_not_skipped
 from crossover_jax.exchange.means import sum_together
 from crossover_jax.exchange.mixing import Mix
 
 
 class SharedClipState(NamedTuple):
-    """The empty state of `clip_by_global_norm`."""
+    """The empty state of `clip_at_once`."""
 
 
 def sharing_over(optimizer: optax.GradientTransformation, axis: Axis | None) -> optax.GradientTransformationExtraArgs:
@@ -28,7 +31,7 @@ def sharing_over(optimizer: optax.GradientTransformation, axis: Axis | None) -> 
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
         # Only then, since a user's transformation may refuse arguments that it does not know.
-        if contains_node(state, lambda node: is_own_gradient(node) or isinstance(node, SharedClipState)):
+        if contains_node(state, lambda node: is_own_gradient(node) or isinstance(node, SharedClipState | Statistics)):
             extra = extra | {"worker_axes": axis}
         return checked.update(updates, state, params, **extra)
 
@@ -56,3 +59,11 @@ def mean_together(tree: PyTree, axes: tuple[str, ...]) -> PyTree:
     for axis in axes:
         tree = sum_together(tree, axis)
     return tree
+
+
+def share_statistics(state: Statistics, own: jax.Array, axes: tuple[str, ...]) -> Statistics:
+    """Return the state from which the next step reads the workers' mean of `own`, or zeros where that is not finite."""
+    own = to_vector(jnp.where(jnp.isfinite(own).all(), own, 0), len(state.mean))
+    if isinstance(state, PostedStatistics):
+        return state._replace(mean=own)
+    return Statistics(mean_together(own, axes), jnp.full_like(state.num_averaged, count_workers(axes)))

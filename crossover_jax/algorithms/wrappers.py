@@ -1,4 +1,4 @@
-"""Finds optax's wrappers and optimizers where they cannot work with gossip."""
+"""Finds optax's wrappers where they cannot work with gossip."""
 
 import contextlib
 import inspect
@@ -10,33 +10,9 @@ import jax
 import optax
 
 from crossover_jax._base.axes import OUTSIDE_STEP, STEP_CONTEXT
-from crossover_jax._base.leaves import PyTree, contains_node, is_masked
-from crossover_jax.algorithms.optimizers import match_class_names
 
 # The fields in which optax's optimizers keep squared gradients. Updates are divided by their square root.
 SECOND_MOMENT_NAMES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
-
-
-def check_not_adaptive(state: PyTree) -> None:
-    """Raise `ValueError` if this is the state of an optimizer of optax that normalizes each element's gradient."""
-    has_other_fields = match_class_names("ScaleByAdanState", "FactoredState", "ScaleByLionState")
-
-    def is_adaptive(node: Any) -> bool:
-        has_squares = not set(getattr(type(node), "_fields", ())).isdisjoint(SECOND_MOMENT_NAMES)
-        return type(node).__module__.startswith("optax.") and (has_squares or has_other_fields(node))
-
-    # Beside a second kind of momentum, as in Muon, Adam trains only some leaves, and cannot be replaced alone.
-    is_mixed = contains_node(state, match_class_names("TraceState", "MuonState"))
-    for node in filter(is_adaptive, jax.tree.leaves(state, is_leaf=is_adaptive)):
-        if not (is_mixed and contains_node(node, is_masked)):
-            raise ValueError(
-                f"`optimizer` must not divide by the noise of one worker's gradient, got a `{type(node).__name__}`, "
-                "whose steps are up to √n times too short for n workers. For Adam or AdamW, replace both calls by "
-                "`crossover_adamw(learning_rate)`, and for RMSProp add `b1=0, b2=decay, weight_decay=0`. In a chain, "
-                "replace only `scale_by_adam` by `scale_by_gossip_adam(n, b2=0.999)`, or `adamw` by "
-                "`gossip_adamw(learning_rate, n, b2=0.999)`. Any other keeps its steps in "
-                "`as_optax(allreduce_sgd(optimizer))`; `as_optax(crossover_sgd(optimizer, n))` needs a higher rate."
-            )
 
 
 def check_not_skipped() -> None:

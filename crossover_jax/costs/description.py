@@ -10,10 +10,10 @@ from typing import Literal
 from crossover_jax.costs.exact_means import (
     FEWEST_FOR_MEAN,
     Shape,
+    default_all_reduce_bytes,
     default_rank,
     low_rank_bytes,
     measurement_bytes,
-    renewal_bytes,
 )
 from crossover_jax.costs.step_times import OVERLAP_PEERS
 from crossover_jax.costs.transfers import ALL_BYTES, INT2_BYTES
@@ -35,8 +35,8 @@ class Exchange:
       peers: how many workers get each segment in a step: at once with `overlap`, and otherwise in turn.
       stream: each step sends 1/stream of the model.
       every: inner steps per outer step.
-      reference: messages carry weight deltas from the "initial" weights, or from a "following" copy of the model that
-        an all-reduce renews. None sends whole weights.
+      reference: messages carry weight deltas from the "initial" weights, or with None whole weights. "following" is the
+        default gossip, whose messages are codes on a grid that follows the workers' disagreement.
       rank: of the low-rank mean. 0: there is none. None: `default_rank`.
       shares_moment: whether the optimizer may all-reduce Adam's statistics, and the norm for clipping.
     """
@@ -88,15 +88,15 @@ def default_gossip(
         reference = "initial" if is_quantized else None
         return dataclasses.replace(gossip, peers=default_peers(num_workers) if stream == 1 else 1, reference=reference)
     rank = 0 if rank is None and num_workers < FEWEST_FOR_MEAN else rank
-    return dataclasses.replace(gossip, reference="following" if is_quantized else None, rank=rank, shares_moment=True)
+    return dataclasses.replace(gossip, reference="following", rank=rank, shares_moment=True)
 
 
 def list_exact_means(exchange: Exchange, shapes: Sequence[Shape], *, has_adam: bool) -> list[float]:
-    """List the bytes of the blocking all-reduces beside gossip: of the low-rank mean, the reference and Adam."""
+    """List the bytes of the blocking all-reduces beside gossip: of the low-rank mean, and of Adam."""
     rank = default_rank(shapes, exchange.num_workers) if exchange.rank is None else exchange.rank
+    if exchange.reference == "following":
+        return [default_all_reduce_bytes(shapes, rank, exchange.num_workers, has_adam=has_adam)]
     sizes = 2 * [low_rank_bytes(shapes, rank) / 2] if rank else []
-    if exchange.reference == "following":  # its slices ride in the last all-reduce of the mean, or take one alone
-        sizes[-1:] = [sum(sizes[-1:]) + renewal_bytes(shapes)]
     return [*sizes, measurement_bytes(shapes)] if has_adam and exchange.shares_moment else sizes
 
 

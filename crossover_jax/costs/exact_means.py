@@ -13,9 +13,9 @@ Shape = tuple[int, ...]
 BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
 NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
 NORM_PROJECTIONS = 512  # of the whole gradient, for clipping; they give its norm to about 3 %
+STEP_PROJECTIONS = 256  # of each matrix's step, by which Muon measures what the mean loses of it
 SCOPE = "exact_means"  # names the low-rank mean and the sketches in compiled programs and profiles
 FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
-RENEWAL_STEPS = 64, 4096  # at 8B, the slices then add a ninth to the bytes of the low-rank mean of eight workers
 ZERO_CHECK_BITS = 16  # of the checksum by which the low-rank mean compares where the workers have zeros
 MAX_RANK = 12  # at 8B, the mean then adds 5 % to a step on about the link on which the gossip itself does
 
@@ -100,24 +100,32 @@ def _factor_bytes(shape: Shape, rank: int) -> int:
     return (BASIS_BYTES + PROJECTION_BYTES) * rank * num_matrices * (num_rows + num_columns)
 
 
-def find_slice(shape: Shape) -> tuple[int, int]:
-    """Return the axis and the thickness of the slices in which the reference of a leaf is renewed, one at each step.
+def count_spans(shapes: Sequence[Shape], rank: int | None) -> int:
+    """Count the numbers in the spans of the low-rank mean. For a `rank` of None, count the most that any may need."""
 
-    A leaf takes about as many steps as a square matrix of its size has rows, within `RENEWAL_STEPS`. So its slice costs
-    about as much as a third of a direction of the low-rank mean.
+    def count(shape: Shape, rank: int) -> int:
+        return 0 if is_averaged_whole(shape, rank) else _factor_bytes(shape, rank) // (BASIS_BYTES + PROJECTION_BYTES)
 
-    >>> [find_slice(shape) for shape in [(256,), (512, 512), (32, 4096, 14336)]]
-    [(0, 4), (0, 1), (2, 3)]
+    return sum(
+        max(count(shape, each) for each in (range(MAX_RANK + 1) if rank is None else [rank])) for shape in shapes
+    )
+
+
+def count_adam_statistics(shapes: Sequence[Shape]) -> int:
+    """Count the numbers that Adam posts to the default gossip: projections, two products, and the moment's sums."""
+    return (NUM_PROJECTIONS + 2) * len(shapes) + _count_sums(shapes)
+
+
+def default_all_reduce_bytes(shapes: Sequence[Shape], rank: int, num_workers: int, *, has_adam: bool) -> int:
+    """Count the bytes in the one all-reduce of the default gossip.
+
+    It has the low-rank mean and the next spans, each worker's grid and checksum for each leaf, and Adam's statistics.
     """
-    fewest, most = RENEWAL_STEPS
-    steps = min(max(math.isqrt(math.prod(shape)), fewest), most)
-    return shape.index(max(shape)), max(1, max(shape) // steps)
-
-
-def renewal_bytes(shapes: Sequence[Shape]) -> int:
-    """Count the bytes that a step all-reduces so that the reference follows the model."""
-    shapes = [shape or (1,) for shape in shapes if all(shape)]
-    return sum(PROJECTION_BYTES * find_slice(shape)[1] * math.prod(shape) // max(shape) for shape in shapes)
+    whole = sum(math.prod(shape) for shape in shapes if rank and is_averaged_whole(shape, rank))
+    figures = num_workers * (2 * len(shapes) + 1) + 3
+    return PROJECTION_BYTES * (
+        whole + 2 * count_spans(shapes, rank) + figures + has_adam * count_adam_statistics(shapes)
+    )
 
 
 def assume_shapes(params: float) -> list[Shape]:
@@ -136,10 +144,16 @@ def measurement_bytes(shapes: Sequence[Shape]) -> int:
     >>> measurement_bytes([(100, 300), (10,)])
     1824
     """
-    sums = (
-        math.prod(shape) // math.prod(shape[i] for i in axes) for shape in shapes for axes in find_summed_axes(shape)
+    return _projection_bytes(shapes) + PROJECTION_BYTES * _count_sums(shapes)
+
+
+def _count_sums(shapes: Sequence[Shape]) -> int:
+    sizes = (
+        (length for i, length in enumerate(shape) if i not in axes)
+        for shape in shapes
+        for axes in find_summed_axes(shape)
     )
-    return _projection_bytes(shapes) + PROJECTION_BYTES * sum(sums)
+    return sum(map(math.prod, sizes))
 
 
 def _projection_bytes(shapes: Sequence[Shape]) -> int:

@@ -84,16 +84,18 @@ def distances_to_mean(tree: PyTree, axis: str, others: PyTree) -> tuple[PyTree, 
     """
     n = lax.axis_size(axis)
 
-    def shorten(x: Array) -> Array:  # leaves room in the mantissa, so that n equal values add up without rounding
-        info = jnp.finfo(x.dtype)
-        return lax.reduce_precision(x, info.nexp, info.nmant - (n - 1).bit_length())
-
     def subtract(total: Array, own: Array) -> Array:
         return jnp.where(jnp.isfinite(total), (total - n * own) / n, 0)
 
-    tree = jax.tree.map(shorten, tree)
+    tree = jax.tree.map(lambda x: shorten_for_sum(x, n), tree)
     totals, others = sum_together((tree, others), axis)
     return jax.tree.map(subtract, totals, tree), others
+
+
+def shorten_for_sum(x: Array, num_terms: int) -> Array:
+    """Leave room in the mantissa, so that this many equal values add up without rounding."""
+    info = jnp.finfo(x.dtype)
+    return lax.reduce_precision(x, info.nexp, info.nmant - (num_terms - 1).bit_length())
 
 
 def _infinities_to_nan(x: Array) -> Array:

@@ -81,11 +81,7 @@ def map_parts(
     """
     names, values, treedef = flatten(tree)
     sent = sent_leaf_indices(tree, leaves)
-    if specs is None and STEP_CONTEXT.get().is_sharded and needs_specs(axis):
-        raise ValueError(
-            "`specs` must tell how leaves lie inside a worker, whose state `per_worker(out_specs=...)` says is sharded "
-            "there, got None: pass the same specs as to `copies`, or `PartitionSpec()` if these leaves lie whole."
-        )
+    check_specs(specs, axis)
     leaf_specs = broadcast_specs(specs, tree)
     apply = partial(function, [names[i] for i in sent])
     mixed = on_parts(apply, [values[i] for i in sent], [leaf_specs[i] for i in sent], axis, replicated, results)
@@ -93,6 +89,15 @@ def map_parts(
     for (each, i), leaf in zip(itertools.product(trees, sent), mixed, strict=True):
         each[i] = leaf
     return tuple(map(treedef.unflatten, trees))
+
+
+def check_specs(specs: PyTree, axis: str) -> None:
+    """Raise `ValueError` if the leaves are sharded inside a worker, and nothing says how."""
+    if specs is None and STEP_CONTEXT.get().is_sharded and needs_specs(axis):
+        raise ValueError(
+            "`specs` must tell how leaves lie inside a worker, whose state `per_worker(out_specs=...)` says is sharded "
+            "there, got None: pass the same specs as to `copies`, or `PartitionSpec()` if these leaves lie whole."
+        )
 
 
 def select_sent_leaves(tree: PyTree, leaves: Leaves) -> PyTree:

@@ -15,7 +15,6 @@ from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import checks_types
-from crossover_jax.backends.stacks import Stacks
 
 OnParts = Callable[..., list[jax.Array]]
 Specs = Sequence[P | None]
@@ -106,18 +105,6 @@ def constrain_shardings(leaves: list[jax.Array], specs: Specs, axis: str) -> lis
         return leaves
     own = [_restrict_spec(inner_axes(axis), spec or P()) for spec in specs]
     return list(map(lax.with_sharding_constraint, leaves, own))
-
-
-def map_stacked_shards(
-    function: Callable, stacks: Stacks, lists: Sequence[list], specs: Specs, axis: str, replicated: Any
-) -> list[jax.Array]:
-    """Do as `map_shards` for lists of stacked leaves. `specs` are those of the leaves before they were stacked."""
-
-    def on_device(lists: Sequence[list], replicated: Any) -> list[jax.Array]:
-        return stacks.map(lambda *shards: function(*shards, replicated), *lists)
-
-    own = [P(None, *spec) if others and spec else spec for first, *others in stacks.groups for spec in [specs[first]]]
-    return _shard_map_in_worker(on_device, lists, own, axis, replicated, out_spec=None) if own else []
 
 
 def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis: str) -> jax.Array:

@@ -2,10 +2,8 @@
 
 import math
 
-import jax
-
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.algorithms.sending_ahead import is_ahead_state, update_correlation
+from crossover_jax.algorithms.default import find_overlapped_states, update_correlation
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.workdir import Row
@@ -42,7 +40,7 @@ class InstabilityWatch:
     def check(self, row: Row, algorithm_state: PyTree) -> Row:
         """Warn if this row shows an instability, and return the metric `update_correlation` to add to it."""
         # Only overlapped gossip with `ahead` has the state from which the correlation is computed.
-        if sum(map(is_ahead_state, jax.tree.leaves(algorithm_state, is_leaf=is_ahead_state))) != 1:
+        if len(find_overlapped_states(algorithm_state)) != 1:
             return {}
         correlation = float(processes.fetch(update_correlation(algorithm_state)).mean())
         loss, lowest = row["train/loss"], self._lowest_train_loss

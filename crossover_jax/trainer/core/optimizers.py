@@ -12,6 +12,7 @@ from jax import lax
 
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.clipping import clip_at_once
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import basis
@@ -115,7 +116,7 @@ def _build_optimizer(
     roles: Roles | None,
 ) -> optax.GradientTransformation:
     """Chain gradient clipping, the config's optimizer and the counter of non-finite updates."""
-    clip_by_norm = cj.clip_by_global_norm if config.optimizer == "gossip_adamw" else optax.clip_by_global_norm
+    clip_by_norm = clip_at_once if config.optimizer == "gossip_adamw" else optax.clip_by_global_norm
     clip = [] if config.clip_norm is None else [clip_by_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()

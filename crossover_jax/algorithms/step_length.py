@@ -1,0 +1,68 @@
+"""Lengthens normalized steps, such as Muon's, by what the workers' mean is measured to lose of them."""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.axes import Axis
+from crossover_jax._base.leaves import PyTree
+from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.sharing import find_shared_axes, share_statistics
+from crossover_jax.algorithms.statistics import Statistics, from_rows, from_vector, project, to_rows, to_vector
+from crossover_jax.backends.stacks import Stacks
+from crossover_jax.costs.exact_means import STEP_PROJECTIONS
+
+DECAY = 0.9
+
+
+class StepLengthState(NamedTuple):
+    num_steps: jax.Array  # shape=(), dtype=int32
+    squares: jax.Array  # shape=(2 · leaves,): for each leaf, moving averages of ⟨|p|²⟩ and |⟨p⟩|²
+    statistics: Statistics  # for each leaf, ⟨p⟩ and ⟨|p|²⟩
+
+
+def lengthen_steps() -> optax.GradientTransformationExtraArgs:
+    """Scale each leaf's step so that the workers' mean step is as long as one worker's was.
+
+    With random projections p of the step, and means ⟨·⟩ over n workers, the factor is √(⟨|p|²⟩ / |⟨p⟩|²). It is
+    averaged over about ten earlier steps, and lies between 1 and √n. It is 1 where no all-reduce is possible.
+
+    >>> import crossover_jax as cj
+    >>> tx, steps = lengthen_steps(), jnp.array([[3.0, 4.0], [3.0, -4.0], [3.0, 4.0], [3.0, -4.0]])
+    >>> update = cj.per_worker(tx.update, 4, donate=False)
+    >>> _, state = update(steps, cj.copies(tx.init(steps[0]), 4))
+    >>> round(jnp.linalg.norm(update(steps, state)[0].mean(0)).item(), 3)
+    5.0
+    """
+
+    def init(params: PyTree) -> StepLengthState:
+        num_leaves = len(jax.tree.leaves(params))
+        statistics = Statistics.zeros(num_leaves * (STEP_PROJECTIONS + 1))
+        return StepLengthState(jnp.zeros((), jnp.int32), jnp.zeros(2 * num_leaves, jnp.float32), statistics)
+
+    def update(
+        updates: PyTree, state: Any, params: PyTree = None, *, worker_axes: Axis | None = None, **extra: Any
+    ) -> tuple[PyTree, StepLengthState]:
+        del params, extra
+        (steps, treedef), axes = jax.tree.flatten(updates), find_shared_axes(worker_axes)
+        if not (steps and axes):
+            return updates, state
+        stacks = Stacks(steps)
+        # The projections change at each step, or the slowly changing steps would keep their error.
+        p = to_rows(stacks, stacks.map(lambda x: project(x, STEP_PROJECTIONS, state.num_steps), stacks.stack(steps)))
+        own = p, jnp.sum(p**2, 1)
+        mean, mean_square = from_vector(state.statistics.mean, own)
+        squares = jnp.stack([mean_square, jnp.sum(mean**2, 1)])
+        squares += DECAY * from_vector(state.squares, squares)
+        most = jnp.maximum(state.statistics.num_averaged, 1)
+        factors = jnp.sqrt(jnp.clip(squares[0] / jnp.maximum(squares[1], 1e-30), 1, most))
+        factors = stacks.unstack(from_rows(stacks, factors), steps)
+        return treedef.unflatten((x * f).astype(x.dtype) for x, f in zip(steps, factors, strict=True)), StepLengthState(
+            state.num_steps + 1,
+            to_vector(squares, len(state.squares)),
+            share_statistics(state.statistics, to_vector(own), axes),
+        )
+
+    return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))
