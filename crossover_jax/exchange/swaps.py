@@ -47,7 +47,7 @@ class Swap:
         # Slot k of round r holds the segment that meets its k-th peer there.
         rounds, slots = jnp.arange(num_rounds), jnp.arange(self.peers)
         first_round = turn % num_rounds * self.peers
-        contents = (rounds[:, None] - slots - first_round) % num_rounds
+        contents = (rounds[:, None] - slots[None] - first_round) % num_rounds
         send = self._send_all_to_all if self.collective == "all_to_all" else self._send_permutes
         sent, received, places = send(self.codec.pack(segments), contents, token)
 
