@@ -84,7 +84,8 @@ PICKLED_SINCE = {
 }
 
 
-CONVERTED = ("gossip_adamw", "sketch", "crossover_adamw", "with_crossover")
+# The last versions whose states need a conversion. Today's steps differ slightly from theirs.
+CONVERTED = {"gossip_adamw": "0.12", "sketch": "0.12", "crossover_adamw": "0.13", "with_crossover": "0.13"}
 
 
 def is_pickled(name, version):
@@ -106,7 +107,7 @@ def pickled(request):
 def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
     at_step_3, at_step_6 = pickled["states"][name]
     algorithm = pickles.ALGORITHMS[name]()
-    if name in CONVERTED and pickled["version"] in VERSIONS[: VERSIONS.index("0.13")]:  # today's steps differ slightly
+    if name in CONVERTED and VERSIONS.index(pickled["version"]) <= VERSIONS.index(CONVERTED[name]):
         params = cj.mean_over_workers(at_step_3[0])
         state = cj.load_adamw_state(cj.copies((params, algorithm.init(params)), pickles.WORKERS), at_step_3)
         means = cj.mean_over_workers((pickles.train(algorithm, range(3, 6), state)[0], at_step_6[0]))

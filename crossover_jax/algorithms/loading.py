@@ -11,6 +11,7 @@ import numpy as np
 from crossover_jax._base.axes import STEP_CONTEXT, is_bound
 from crossover_jax._base.leaves import PyTree, flatten, travels, wrap_static_leaves
 from crossover_jax.algorithms.algorithm import RelativeState
+from crossover_jax.algorithms.default_state import GossipState
 from crossover_jax.algorithms.diloco import ErrorFeedbackState, UnfilteredFeedbackState
 from crossover_jax.algorithms.optimizers import CountedState
 from crossover_jax.algorithms.outer_steps import OuterState, RelativeOuterState
@@ -19,9 +20,14 @@ from crossover_jax.algorithms.sending_ahead import AheadState
 from crossover_jax.backends.placement import broadcast_like
 
 # Field names by state type. `WEIGHT_COPY_FIELDS` hold copies of the weights, and are overwritten. `UNSENT_FIELDS`
-# hold values that would be added to the next message, and are zeroed.
+# hold the next message, or values that would be added to it, and are zeroed.
 WEIGHT_COPY_FIELDS = {OuterState: ("slow",), RelativeOuterState: ("slow", "reference"), RelativeState: ("reference",)}
-UNSENT_FIELDS = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), AheadState: ("last_update",)}
+UNSENT_FIELDS = {
+    ErrorFeedbackState: ("error",),
+    UnfilteredFeedbackState: ("error",),
+    AheadState: ("last_update",),
+    GossipState: ("codes",),
+}
 
 
 def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | None = None) -> tuple[PyTree, PyTree]:
@@ -29,8 +35,9 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
 
     Replacing only the parameters is wrong for outer steps, which would treat the jump as a pseudo-gradient and amplify
     it. So this also sets the slow weights φ, the reference of weight deltas, and the weights of push-sum. It zeroes
-    error feedback and predicted updates. Step counts and the optimizers' states stay, as in a loop without workers: for
-    a fresh optimizer, or one that keeps weights of its own, take `copies((weights, tx.init(weights)), workers)`.
+    error feedback, predicted updates and waiting messages. Step counts and the optimizers' states stay, as in a loop
+    without workers: for a fresh optimizer, or one that keeps weights of its own, take
+    `copies((weights, tx.init(weights)), workers)`.
 
     It is a pure function: call it between steps, inside `jit`, or inside a worker's step. All processes must call it.
 

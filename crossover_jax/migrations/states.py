@@ -5,12 +5,12 @@ Parameters, statistics and Adam's moments are the same in all releases, though s
 
 import re
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
+
+from crossover_jax.migrations.calls import migrate_call
 
 Leaves = dict[str, Any]
 
@@ -26,11 +26,11 @@ def migrate_state(stored: Leaves, like: Leaves, config: Mapping[str, Any], check
         state = _add_tracker(state)
     if checkpoint_format == 2:
         state = _convert_note(state)
-    state = _add_reference(state, like)
     if config.get("optimizer") == "muon":
         state = _convert_muon(state, config["muon.beta"])
-    if config.get("optimizer") == "gossip_adamw":
-        state = _start_sketches(state, like)
+    state = migrate_call(
+        state, like, lambda name: jnp.zeros(like[name].shape, like[name].dtype, device=like[name].sharding)
+    )
     # A reference of weight deltas could be wider than it is today. Any value will do that all workers share.
     wide = [name for name in state.keys() & like.keys() if name.startswith("algorithm/reference/")]
     return state | {name: state[name].astype(like[name].dtype) for name in wide if state[name].dtype == np.float32}
@@ -41,25 +41,6 @@ def _add_tracker(state: Leaves) -> Leaves:
     prefix = "algorithm/optimizer/" if any(name.startswith("algorithm/optimizer/") for name in state) else "algorithm/"
     chained = {re.sub(f"^{prefix}", f"{prefix}0/", name): leaf for name, leaf in state.items()}
     return chained | _tracker(f"{prefix}1/", np.ones(len(next(iter(state.values()))), bool))
-
-
-def _add_reference(state: Leaves, like: Leaves) -> Leaves:
-    """Give the default gossip, which sent whole weights up to version 0.12, the first worker's as its reference."""
-    prefix = "algorithm/reference"
-    wanted = {name: name.replace(prefix, "params", 1) for name in like if name.startswith(prefix)}
-    if not wanted or any(name.startswith(prefix) for name in state) or not state.keys() >= set(wanted.values()):
-        return state
-    state = {re.sub("^algorithm/", "algorithm/optimizer/", name): leaf for name, leaf in state.items()}
-    for name, source in wanted.items():
-        state[name] = _repeat_first(state[source], like[name].dtype)
-    return state
-
-
-@partial(jax.jit, static_argnames="dtype")
-def _repeat_first(weights: jax.Array, dtype: Any) -> jax.Array:
-    is_first = jax.lax.broadcasted_iota(np.int32, weights.shape, 0) == 0  # indexing would gather all workers
-    first = jnp.where(is_first, weights.astype(dtype), 0).sum(0, dtype)
-    return jnp.where(jnp.isfinite(first), first, jnp.zeros_like(weights, dtype))
 
 
 def _convert_note(state: Leaves) -> Leaves:
@@ -91,12 +72,3 @@ def _convert_muon(state: Leaves, beta: float) -> Leaves:
         elif not name.startswith(muon):
             converted[name.replace(f"{adam}0/", adam).replace(f"{chain}3/count", f"{chain}2/count")] = leaf
     return converted
-
-
-def _start_sketches(state: Leaves, like: Leaves) -> Leaves:
-    """Replace Adam's copy of the previous gradient, which it kept up to version 0.9, by empty sketches."""
-    stored, wanted = ([name for name in leaves if "/last/tree/" in name] for leaves in (state, like))
-    if any(name.endswith("/sketches") for name in stored):
-        return state
-    empty = {name: jnp.zeros(like[name].shape, like[name].dtype, device=like[name].sharding) for name in wanted}
-    return {name: leaf for name, leaf in state.items() if name not in stored} | empty

@@ -127,6 +127,9 @@ ON_FILES = {
     "0.12-overlap": f"{_TRAIN} --task=heads.py --num_workers=8 --algorithm=crossover_overlap --config.mean_rank=2",
     "0.13-stream": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --config.mean_rank=2 "
     "--config.crossover_overlap.stream=2",
+    "0.13-adamw": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=adamw "
+    "--config.clip_norm=1.0 --config.overlap=False",
+    "0.13-muon": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=muon",
     "0.12-text": f"{_TRAIN} --model=base --data=notes.txt --config.dataset.sequence=16 --lora=2 --num_workers=2",
     # Today's reader splits the files of these two otherwise, and refuses those of the third.
     "0.4-misread": f"{_TRAIN} --model=base --data=talks --config.dataset.sequence=64 --lora=2 --config.num_workers=2",
@@ -161,6 +164,7 @@ OWN_STATES = {
     "0.11-own-states": ("crossover_adamw", "with_crossover"),
     "0.12-own-states": ("crossover_adamw", "with_crossover", "gossip_adamw"),
     "0.13-own-states": ("crossover_adamw", "with_crossover", "gossip_adamw"),
+    "0.13-more-states": ("clipped", "pure", "muon"),
 }
 # The command of a second island, which runs at the same time.
 PEERS = {

@@ -24,6 +24,9 @@ OPTIMIZERS = {
     "crossover_adamw": lambda: cj.crossover_adamw(SCHEDULE),
     "with_crossover": lambda: cj.with_crossover(optax.sgd(SCHEDULE, momentum=0.9)),
     "gossip_adamw": lambda: cj.as_optax(cj.crossover_sgd(cj.gossip_adamw(SCHEDULE, WORKERS), WORKERS)),
+    "clipped": lambda: optax.chain(cj.clip_by_global_norm(1.0), cj.crossover_adamw(SCHEDULE)),
+    "pure": lambda: cj.crossover_adamw(SCHEDULE, rank=0),
+    "muon": lambda: cj.with_crossover(optax.contrib.muon(SCHEDULE)),  # up to version 0.13
 }
 
 
