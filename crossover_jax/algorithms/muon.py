@@ -14,9 +14,11 @@ import optax
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, drop_static_leaves, flatten, travels
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.adam import scale_by_gossip_adam
 from crossover_jax.algorithms.masked_variables import adapt_to_tunix
 from crossover_jax.algorithms.orthogonalization import orthogonalize
 from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, get_role, map_roles
+from crossover_jax.algorithms.step_length import lengthen_steps
 
 ADAM_RMS = 0.2  # the usual root mean square of AdamW's steps, at a learning rate of 1
 # By default, learning rate × model width = `RATE_TIMES_WIDTH`, and learning rate × weight decay × steps =
@@ -118,8 +120,12 @@ def unchecked_muon(
     b2: float,
     bfloat16: bool,
     b1: float = 0.9,
+    gossip_workers: int = 1,
 ) -> optax.GradientTransformationExtraArgs:
-    """Create `muon` without its warnings, for a caller that tells its user which weights are matrices."""
+    """Create `muon` without its warnings, for a caller that tells its user which weights are matrices.
+
+    With several `gossip_workers`, which must be able to all-reduce, its steps are corrected as in `crossover_muon`.
+    """
 
     def labels(params: PyTree) -> PyTree:
         return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
@@ -131,11 +137,13 @@ def unchecked_muon(
         steps = zip(orthogonalize(leaves, leaf_roles, bfloat16=bfloat16), leaf_roles, strict=True)
         return treedef.unflatten(ADAM_RMS * math.sqrt(max(_matrix_shape(x, role))) * x for x, role in steps)
 
-    for_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
+    for_matrices = [optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps)]
+    adam = optax.scale_by_adam(b1, b2, nesterov=True)
+    if gossip_workers > 1:
+        for_matrices.append(lengthen_steps())
+        adam = scale_by_gossip_adam(gossip_workers, b1, b2, nesterov=True)
     optimizer = optax.chain(
-        adapt_to_tunix(
-            optax.partition({"muon": for_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)
-        ),
+        adapt_to_tunix(optax.partition({"muon": optax.chain(*for_matrices), "adam": adam}, labels)),
         optax.add_decayed_weights(weight_decay, mask=decay_mask(roles)),
         optax.scale_by_learning_rate(learning_rate),
     )

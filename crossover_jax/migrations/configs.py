@@ -48,10 +48,11 @@ def migrate_config(values: Values) -> dict[str, Any]:
     config = {RENAMED.get(key, key): value for key, value in values.items() if key not in REMOVED}
     if config.get("muon.version") == 1:
         config["muon.version"] = 2
-    # Up to version 0.12, AdamW under gossip could be plain, with a learning rate that was chosen for that.
+    # Under gossip, AdamW could be plain up to version 0.12, and Muon was up to 0.13, with rates chosen for that.
     is_whole = {"adamw.b1", "optimizer", "algorithm", "num_workers"} <= config.keys()
-    if is_whole and config["optimizer"] == "adamw" and config["algorithm"] in GOSSIP and config["num_workers"] != 1:
-        config.setdefault("adamw.plain", True)
+    gossips = is_whole and config["algorithm"] in GOSSIP and config["num_workers"] != 1
+    if gossips and config["optimizer"] in ("adamw", "muon"):
+        config.setdefault(f"{config['optimizer']}.plain", True)
     for key, settings in NOW_TRUE.items():
         if key in config and any(config.get(name, value) != value for name, value in settings.items()):
             config[key] = True  # a run must leave the keys that it does not read at their defaults

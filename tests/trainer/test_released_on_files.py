@@ -18,6 +18,7 @@ from crossover_jax.trainer import checkpoints, export
 from crossover_jax.trainer.checkpoints import outer_state, single_replica, stored_run
 from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.config import basis
+from crossover_jax.trainer.core.algorithms import has_default_gossip
 from crossover_jax.trainer.core.program import build_program
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
@@ -35,10 +36,16 @@ RESUMABLE = [name for name in ON_A_MESH if name not in MISREAD + REFUSED]
 # These go on by other rules: Adam's shared moment and signal, Muon's correction of its bias, or the roles of weights.
 BY_OTHER_RULES = ["0.4-gossip", "0.4-photos", "0.5-simulated", "0.5-muon", "0.5-lora", "0.6-diloco", "0.6-muon"]
 BY_OTHER_RULES += ["0.6-adamw", "0.6-isotropic", "0.7-stream", "0.7-roles", "0.9-overlap"]
-# These sent whole weights, and now round deltas and share Adam's moment.
+# These sent whole weights or deltas, and now send codes to other peers.
 BY_OTHER_RULES += ["0.10-overlap", "0.10-single-replica", "0.11-overlap", "0.12-overlap"]
+BY_OTHER_RULES += ["0.13-stream", "0.13-adamw", "0.13-muon"]
 BY_OTHER_RULES += ["0.12-text", "0.12-half"]  # these only share the moment, and the norm for clipping
 RUN = pathlib.Path("run")
+# Adam's sketches and statistics, those of clipping, and the default gossip's own leaves
+BEGINS_ANEW = re.compile(
+    r"/(last/tree|own/tree|statistics)\b|/0/(mean|num_averaged)$"
+    r"|^algorithm/(codes/|(grids|spans|correlation|held_share|distance|last_update|last_step|stride)$)"
+)
 
 
 @pytest.fixture
@@ -110,12 +117,23 @@ def as_documented(stored, record):
     return leaves
 
 
+def as_default_gossip(stored, prefix):
+    """Keep of an earlier gossip's state the optimizer's, with the share of noise in place of Adam's signal."""
+    dropped = re.compile(r"algorithm/(optimizer/)?(reference|last_update|correlation)|.*/last/tree/")
+    leaves = {re.sub("^algorithm/(optimizer/)*", prefix, key): x for key, x in stored.items() if not dropped.match(key)}
+    if signals := sorted(key for key in leaves if "/signal/" in key):
+        totals = [leaves[key].reshape(len(leaves[key]), -1).sum(1) for key in sorted(leaves) if "/nu/" in key]
+        shares = np.stack([leaves.pop(key) / total for key, total in zip(signals, totals, strict=True)], 1)
+        leaves[signals[0].replace("signal/0", "noise")] = np.where(shares == 0, 0, 1 - shares.clip(0, 1))
+    return leaves
+
+
 @pytest.mark.parametrize(
     "name",
     slow_except(
         [name for name in RUNS if name not in REFUSED],
         *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-island", "0.7-roles", "0.8-stream"),
-        *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream"),
+        *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream", "0.13-adamw"),
     ),
 )
 def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
@@ -134,13 +152,13 @@ def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, r
 
     found = {key.removesuffix("/value"): leaf for key, leaf in make.by_name(state).items()}
     expected = as_documented(make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state"), record)
-    if not any("/reference/" in key for key in expected) and any("/reference/" in key for key in found):
-        expected = {key.replace("algorithm/", "algorithm/optimizer/", 1): leaf for key, leaf in expected.items()}
-        for key in [key for key in found if "/reference/" in key]:  # it is the first worker's weights
-            weights = expected[key.replace("algorithm/reference/", "params/")]
-            expected[key] = np.broadcast_to(weights[0].astype(jax.numpy.bfloat16), weights.shape)
+    if has_default_gossip(config):
+        expected = as_default_gossip(expected, "algorithm/" if record.single_replica else "algorithm/optimizer/")
+        for key in [key for key in found if key.endswith("/noise")]:  # XLA adds in another order
+            np.testing.assert_allclose(found[key], expected[key], atol=1e-5)
+            expected[key] = found[key]
     for key in found.keys() - expected.keys():
-        assert "/last/tree/" in key
+        assert BEGINS_ANEW.search(key)
         assert not found.pop(key).any()
     assert found.keys() == expected.keys()
     for key, leaf in found.items():  # a reference of weight deltas has the values of its files in either dtype
@@ -157,6 +175,7 @@ def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, r
         RESUMABLE,
         *("0.3-task", "0.4-algorithm", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-muon", "0.7-muon", "0.7-roles"),
         *("0.8-stream", "0.9-overlap", "0.9-allreduce", "0.10-single-replica", "0.11-overlap", "0.12-overlap"),
+        *("0.13-adamw", "0.13-muon"),
     ),
 )
 def test_the_workdir_alone_goes_on_without_a_jump(name, record):

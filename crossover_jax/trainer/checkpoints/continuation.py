@@ -11,7 +11,7 @@ from crossover_jax.trainer.checkpoints.project import describe_project, list_pat
 from crossover_jax.trainer.checkpoints.resume import RESIZE_KEYS, TRACED, Start
 from crossover_jax.trainer.configs.config import with_basis
 from crossover_jax.trainer.configs.keys import ALGORITHMS, Plan, keys_with
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.core.program import count_steps, order_seed
 from crossover_jax.trainer.core.schedules import find_anchor
 from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch

@@ -1,7 +1,7 @@
 """Averages all workers' weights, model states and optimizer states into one replica, for smaller checkpoints.
 
 A replica is a `TrainState` with leaves `[1, ...]`, whose `algorithm` is only the optimizer's state. The rest of the
-algorithm's state is dropped, and so are gradients kept from earlier steps. `conversion.py` makes workers from it again.
+algorithm's state is dropped, and so are gradients and statistics of earlier steps. `conversion.py` makes workers again.
 """
 
 import functools
@@ -17,11 +17,13 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none, is_own_gradient, travels, widened
 from crossover_jax.algorithms.algorithm import RelativeState, identity_model
+from crossover_jax.algorithms.default_state import GossipState
 from crossover_jax.algorithms.diloco import is_diloco_state
 from crossover_jax.algorithms.final_model import find_outliers
 from crossover_jax.algorithms.outer_steps import OuterState, RelativeOuterState
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.algorithms.sending_ahead import AheadState
+from crossover_jax.algorithms.statistics import is_statistics
 from crossover_jax.trainer.core.baselines import NoLoCoState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.user_code import is_user_code
@@ -30,6 +32,7 @@ KEY = "single_replica"  # true in the record of a checkpoint that stores a singl
 SETTING = "checkpoint.single_replica"
 # The states of our algorithms, with the field in which each holds the optimizer's.
 WRAPPERS: dict[type, str] = {
+    GossipState: "optimizer",
     AheadState: "optimizer",
     RelativeState: "optimizer",
     PushSumState: "optimizer",
@@ -73,10 +76,12 @@ def replace_optimizer_state(state: PyTree, optimizer_state: PyTree) -> PyTree:
 
 def select_leaves(state: TrainState) -> TrainState:
     """Reduce a state, or its shapes, to what a single replica stores: weights, model state and optimizer state."""
+
+    def drop(node: PyTree) -> PyTree:
+        return OwnGradient(None) if is_own_gradient(node) else None if is_statistics(node) else node
+
     optimizer_state = jax.tree.map(
-        lambda node: OwnGradient(None) if is_own_gradient(node) else node,
-        get_optimizer_state(state.algorithm),
-        is_leaf=is_own_gradient,
+        drop, get_optimizer_state(state.algorithm), is_leaf=lambda node: is_own_gradient(node) or is_statistics(node)
     )
     return state._replace(algorithm=optimizer_state)
 

@@ -299,6 +299,11 @@ class Muon(Section):
         "2 orthogonalizes in float32, and 3 in bfloat16; a new run takes 3 on accelerators that have bfloat16",
         Check("2 or 3", lambda version: version in (2, 3)),
     )
+    plain: bool = _open(
+        False,
+        "do not lengthen Muon's steps under gossip, as a baseline; it needs up to √n times AllReduce's learning rate",
+        read_by=(PEERS,),
+    )
 
 
 class AllReduce(Section):
@@ -550,7 +555,7 @@ class Plan(Section):
     )
     relative: bool | None = _exchange(
         None,
-        "send weight deltas; None: in the default gossip, and if fine-tuning quantizes messages",
+        "send weight deltas; None: if fine-tuning quantizes messages; False also turns off the default gossip's codes",
         read_by=(RELATIVE, PEERS, DELTAS),
     )
     mean_rank: int | None = _exchange(

@@ -28,9 +28,14 @@ from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DELTAS, Plan
 from crossover_jax.trainer.core import baselines
-from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
+from crossover_jax.trainer.core.definitions import (
+    NO_OPTIMIZER,
+    AlgorithmDefinition,
+    Keys,
+    load_function,
+    user_algorithm,
+)
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
 from crossover_jax.trainer.core.overlapped_allreduce import OverlappedAllReduce
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
@@ -85,7 +90,7 @@ def describe_gossip(config: Plan, task: Task | None) -> Exchange:
         overlap=config.algorithm == "crossover_overlap" and config.overlap,
         peers=config[GOSSIP_PRESETS[config.algorithm]],
         stream=keys.get("stream", 1),
-        reference="following" if has_following_reference(config) else fixed_reference,
+        reference="following" if has_default_gossip(config) else fixed_reference,
         rank=config.mean_rank or 0,
         shares_moment=shares_moment(config),
     )
@@ -98,6 +103,12 @@ def shares_moment(config: Plan) -> bool:
     if user_code.is_user_code(config.algorithm):
         return True
     return algorithm_definition(config).gossips(algorithm_keys(config))
+
+
+def corrects_muon(config: Plan) -> bool:
+    """Return whether the run's Muon measures what the workers' mean step loses, and so takes AllReduce's rate."""
+    is_wanted = config.optimizer == "muon" and not config.muon.plain and config.num_workers > 1
+    return is_wanted and not user_code.is_user_code(config.algorithm) and shares_moment(config)
 
 
 def make_overlapped_allreduce(config: Plan, optimizer: optax.GradientTransformation) -> OverlappedAllReduce | None:
@@ -147,23 +158,21 @@ def quantized_wire(config: Plan) -> str | None:
     return None if wire == "float32" else wire
 
 
-def has_following_reference(config: Plan) -> bool:
-    """Whether the run has the default gossip, which sends deltas from a reference that follows the model."""
+def has_default_gossip(config: Plan) -> bool:
+    """Whether the run has the default gossip, which sends codes on a shared grid and takes one all-reduce."""
     is_default = config.algorithm == "crossover_overlap" or (
         config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
     )
-    return is_default and quantized_wire(config) is not None and config.relative is not False and config.mean_rank != 0
+    return is_default and config.relative is not False and config.mean_rank != 0
 
 
 def sends_deltas(config: Plan, task: Task | None) -> bool:
-    """Whether workers send weight deltas, as the default gossip does, and any other quantized fine-tuning.
+    """Whether workers send weight deltas, as in quantized fine-tuning. The default gossip is as precise without them.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """
-    if config.algorithm not in WITH_DELTAS:
+    if config.algorithm not in WITH_DELTAS or has_default_gossip(config):
         return False
-    if has_following_reference(config):
-        return True
     if config.relative is not None:
         return config.relative
     if task is None or quantized_wire(config) is None or algorithm_keys(config).get("momentum_rounds"):

@@ -21,7 +21,8 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
+from crossover_jax.trainer.core.optimizers import optimizer_definition
 from crossover_jax.trainer.core.schedules import find_constant_factor, learning_rate_schedule
 from crossover_jax.trainer.tasks.fingerprint import hash_function
 

@@ -11,8 +11,9 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax._base.leafwise import map_and_stack
-from crossover_jax._base.leaves import flatten, is_none, travels
+from crossover_jax._base.leaves import contains_node, flatten, is_none, travels
 from crossover_jax.algorithms.algorithm import RelativeState
+from crossover_jax.algorithms.default_state import is_gossip_state
 from crossover_jax.algorithms.diloco import is_diloco_state
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_steps import RelativeOuterState
@@ -32,13 +33,23 @@ class SharedWeights(NamedTuple):
     weights: PyTree = None  # None, for the tree or for a leaf, means to use the worker's own parameters
 
 
+class RoughMean(NamedTuple):
+    """Stands for a reference where the algorithm keeps none: the workers first average their whole weights in int8.
+
+    The two means send half the bytes of an exact one, and keep about 16 bits however far apart the workers are.
+    """
+
+
 def get_shared_weights(state: TrainState) -> SharedWeights:
     """Return the weights that all workers share: the slow weights of `diloco`, or else a marker for the parameters."""
     return SharedWeights(state.algorithm.slow if is_diloco_state(state.algorithm) else None)
 
 
 def shared_reference(state: TrainState) -> PyTree | None:
-    """Return the reference from which the algorithm sends weight deltas, or None unless it has one for every leaf."""
+    """Return the reference for a mean of weight deltas: the algorithm's, if it has one for every leaf, or else None.
+
+    The default gossip has `RoughMean`.
+    """
 
     def has_reference(node: Any) -> bool:
         return isinstance(node, RelativeState | RelativeOuterState)
@@ -46,7 +57,7 @@ def shared_reference(state: TrainState) -> PyTree | None:
     for node in filter(has_reference, jax.tree.leaves(state.algorithm, is_leaf=has_reference)):
         if jax.tree.map(jnp.shape, node.reference) == jax.tree.map(jnp.shape, state.params):
             return node.reference
-    return None
+    return RoughMean() if contains_node(state.algorithm, is_gossip_state) else None
 
 
 def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None) -> Model:
@@ -60,6 +71,8 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
         return cj.average(specs=specs)(params, 0), model_state
     with_mean = cj.average(specs=specs, wire=WIRE).with_mean
     assert with_mean is not None
+    if isinstance(reference, RoughMean):
+        _, reference = with_mean(params, 0)
     _, mean = with_mean(jax.tree.map(difference, params, reference), 0)
     return jax.tree.map(lambda x, r, d: (r.astype(d.dtype) + d).astype(x.dtype), params, reference, mean), model_state
 

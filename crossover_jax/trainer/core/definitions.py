@@ -12,6 +12,7 @@ from crossover_jax.trainer import user_code
 
 PyTree = Any
 Keys = Mapping[str, Any]  # the values of an algorithm's group in the config
+NO_OPTIMIZER = "none"  # the value of `config.optimizer` if a user's algorithm brings its own optimizer
 
 
 @dataclasses.dataclass(frozen=True)

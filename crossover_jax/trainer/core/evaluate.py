@@ -127,7 +127,8 @@ class Evaluator:
 
         `between_batches` is called before each batch, equally often on all processes. It may raise to end the
         evaluation; no thread is left then. Unless `exact`, a run that sends quantized weight deltas takes the mean
-        from such deltas too, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
+        from such deltas too, for a quarter of the bytes, or half in the default gossip, and the workers' own metrics
+        are estimated from `sample`.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
         needs_mean = exact if self.agrees_every is None else step % self.agrees_every

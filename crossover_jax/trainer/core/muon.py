@@ -21,7 +21,7 @@ def make_muon(
     version: int,
     include: str | None,
     exclude: str | None,
-    **keys: float,
+    **keys: Any,
 ) -> optax.GradientTransformation:
     return unchecked_muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version == 3, **keys)
 

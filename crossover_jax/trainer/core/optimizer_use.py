@@ -15,9 +15,9 @@ from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
-from crossover_jax.trainer.core.definitions import optax_optimizers
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER, optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import trace_update
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, OPTIMIZERS, make_optimizer, optimizer_definition
+from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer, optimizer_definition
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
 

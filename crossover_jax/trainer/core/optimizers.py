@@ -18,12 +18,12 @@ from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core import muon
-from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
+from crossover_jax.trainer.core.algorithms import corrects_muon
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER, OptimizerDefinition, foreign_optimizer, load_optimizer
 from crossover_jax.trainer.core.schedules import find_constant_factor, learning_rate_schedule, make_schedule
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
-NO_OPTIMIZER = "none"  # the value of `config.optimizer` if a user's algorithm brings its own optimizer
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
@@ -56,11 +56,11 @@ def make_optimizer(
         def rate(step):  # optax' own schedules take no traced rate
             return learning_rate * unit_schedule(step)
 
-    return _build_optimizer(config, rate, scheduled, roles)
+    return _build_optimizer(config, rate, scheduled, roles, is_muon_corrected=corrects_muon(config))
 
 
 def optimizer_at(config: Plan, rate: ScalarOrSchedule, roles: Roles | None = None) -> optax.GradientTransformation:
-    """Build the optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
+    """Build the optimizer of `make_optimizer` for an island, which cannot all-reduce, at a given learning rate.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
     an optimizer that needs that schedule, as LARS does for its weight decay.
@@ -114,14 +114,19 @@ def _build_optimizer(
     rate: ScalarOrSchedule,
     scheduled: Callable[[float], optax.Schedule] | None,
     roles: Roles | None,
+    *,
+    is_muon_corrected: bool = False,
 ) -> optax.GradientTransformation:
     """Chain gradient clipping, the config's optimizer and the counter of non-finite updates."""
-    clip_by_norm = clip_at_once if config.optimizer == "gossip_adamw" else optax.clip_by_global_norm
+    is_corrected = config.optimizer == "gossip_adamw" or is_muon_corrected
+    clip_by_norm = clip_at_once if is_corrected else optax.clip_by_global_norm
     clip = [] if config.clip_norm is None else [clip_by_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
-    if config.optimizer == "adamw":
-        del keys["plain"]  # it only tells the rules not to take `gossip_adamw`
+    if config.optimizer in ("adamw", "muon"):
+        del keys["plain"]  # it only tells the rules not to correct the optimizer for gossip
+    if is_muon_corrected:
+        keys["gossip_workers"] = config.num_workers
     if definition.needs_schedule:
         keys["scheduled"] = scheduled
     parameters = inspect.signature(definition.build).parameters

@@ -13,7 +13,13 @@ from crossover_jax._base.leaves import travels
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import WITH_DELTAS, Plan
-from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, quantized_wire, sends_deltas
+from crossover_jax.trainer.core.algorithms import (
+    algorithm_definition,
+    algorithm_keys,
+    has_default_gossip,
+    quantized_wire,
+    sends_deltas,
+)
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -33,7 +39,7 @@ class RoundingWatch:
         definition, keys = algorithm_definition(config), algorithm_keys(config)
         agrees = definition.agrees_every(keys) or definition.streams(keys)  # shared weights are equal in any dtype
         # The dtype of the messages, or None if this run needs no check or has already been warned.
-        self._wire = None if has_reference or agrees else quantized_wire(config)
+        self._wire = None if has_reference or agrees or has_default_gossip(config) else quantized_wire(config)
         if task.pretrained is None and task.frozen is None and self._wire != "int4":
             self._wire = None
         sends_momentum = definition.sends_momentum(keys)

@@ -15,7 +15,7 @@ from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core import probe
-from crossover_jax.trainer.core.algorithms import has_following_reference, shares_moment
+from crossover_jax.trainer.core.algorithms import corrects_muon, has_default_gossip, shares_moment
 
 SLOWDOWN = 1.5  # the prediction leaves out packing and coding; an overlap that fails can double a step
 NOISE_SECONDS = 0.05  # per step, which the host's own jitter may explain
@@ -101,9 +101,9 @@ class SlowStepWatch:
 def _count_latencies(config: Plan) -> int:
     """Return the number of sequential messages in one exchange, each of which costs the link's latency."""
     in_allreduce = math.ceil(math.log2(config.num_workers))
-    num_exact_means = 2 if config.mean_rank else int(has_following_reference(config))
-    if config.optimizer == "gossip_adamw" and shares_moment(config):
-        num_exact_means += 1 + (config.clip_norm is not None)
+    num_statistics = 2 * corrects_muon(config) + (config.optimizer == "gossip_adamw" and shares_moment(config))
+    num_statistics += num_statistics > 0 and config.clip_norm is not None
+    num_exact_means = 1 if has_default_gossip(config) else 2 * bool(config.mean_rank) + num_statistics
     return num_exact_means * in_allreduce + {
         "allreduce": in_allreduce * (plan.ALLREDUCE_BUCKETS if config.allreduce.overlap else 1),
         "crossover": config.crossover.rounds + (config.crossover.momentum_rounds or 0),

@@ -12,7 +12,7 @@ from jaxtyping import Float
 import crossover_jax as cj
 from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import Plan
-from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.algorithms import has_default_gossip, make_algorithm
 
 PyTree = Any
 LAYERS, ROWS = 12, 70  # 840 rows in all, which most segment counts divide evenly
@@ -40,7 +40,10 @@ def exchanges(config: Plan, count: int) -> list[Exchange]:
     # Weight deltas change only the rounding, and need workers that start equal. The low-rank mean is no exchange
     # between peers. Of DiLoCo, this shows the mean itself, without rounding or a longer outer step.
     exact = {"wire": "float32", "learning_rate": 1.0, "momentum": 0.0, "isotropic": False, "delay": 0}
-    config = derive(config, {"relative": False, "mean_rank": None} | {f"diloco.{key}": exact[key] for key in exact})
+    keys = {"relative": False, "mean_rank": None} | {f"diloco.{key}": exact[key] for key in exact}
+    if is_default := has_default_gossip(config):  # it has peers of its own, and its grid would have to grow first
+        keys |= {"relative": None, f"{config.algorithm}.wire": "float32"}
+    config = derive(config, keys)
     # Adam has both moments, which some algorithms exchange too.
     algorithm = make_algorithm(config, optax.adam(0.0), worker_params)
 
@@ -51,6 +54,8 @@ def exchanges(config: Plan, count: int) -> list[Exchange]:
         # zeros. The algorithm `outer` starts from each worker's own parameters.
         is_relative = config.algorithm == "crossover" and config.crossover.renew_every is not None
         state = algorithm.init(zeros if is_relative or config.algorithm == "diloco" else params)
+        if is_default:  # its message waits in the state
+            _, state = algorithm.update(zeros, state, params, step)
         return algorithm.update(zeros, state, params, step)[0]
 
     # Worker i starts with the i-th unit vector, so after mixing it holds row i of the mixing matrix.

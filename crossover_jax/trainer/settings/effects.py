@@ -30,7 +30,13 @@ from crossover_jax.trainer.configs.keys import (
     optimizer_family,
 )
 from crossover_jax.trainer.configs.refusals import refuse_new_run
-from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, describe_gossip, shares_moment
+from crossover_jax.trainer.core.algorithms import (
+    algorithm_definition,
+    algorithm_keys,
+    corrects_muon,
+    describe_gossip,
+    shares_moment,
+)
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
@@ -321,4 +327,5 @@ def _gossips_once(config: Plan) -> bool:
     keys = algorithm_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
     is_plain &= not config.mean_rank and not (config.optimizer == "gossip_adamw" and shares_moment(config))
+    is_plain &= not corrects_muon(config)
     return is_plain and keys.get("peers", 1) == 1 and config.link is None and algorithm_definition(config).gossips(keys)

@@ -18,7 +18,7 @@ from crossover_jax.trainer.configs.config import (
     with_values,
 )
 from crossover_jax.trainer.configs.keys import RATE, Plan
-from crossover_jax.trainer.core.algorithms import ALGORITHMS
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, corrects_muon
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizer_use import finds_step_size
 from crossover_jax.trainer.core.optimizers import optimizer_definition
@@ -76,8 +76,8 @@ def automatic_muon_keys(config: Plan) -> list[str]:
 
 
 def _count_gossip_workers(config: Plan) -> int:
-    """Return the number of workers if they gossip in every step, and 1 otherwise."""
-    return config.num_workers if gossips_at_every_step(config, config.num_workers) else 1
+    """Return the number of workers if they gossip in every step and Muon is not corrected for that, and else 1."""
+    return config.num_workers if gossips_at_every_step(config, config.num_workers) and not corrects_muon(config) else 1
 
 
 def _note_low_rate(config: Plan, task: Task) -> None:
@@ -94,12 +94,13 @@ def _note_low_rate(config: Plan, task: Task) -> None:
 
 
 def _adapt_to_algorithm(config: Plan, task: Task) -> Plan:
-    """Recompute Muon's default learning rate if a resumed run switches its built-in algorithm to or from gossip.
+    """Recompute Muon's default learning rate if a resumed run switches to or from gossip with uncorrected steps.
 
     Any other learning rate is kept, with a warning.
     """
     stored = config_of(basis(config).stored)
-    if config.algorithm == stored.algorithm or not {config.algorithm, stored.algorithm} <= ALGORITHMS.keys():
+    is_same = config.algorithm == stored.algorithm and corrects_muon(config) == corrects_muon(stored)
+    if is_same or not {config.algorithm, stored.algorithm} <= ALGORITHMS.keys():
         return config
     old_workers, new_workers = _count_gossip_workers(stored), _count_gossip_workers(config)
     if (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
@@ -112,8 +113,8 @@ def _adapt_to_algorithm(config: Plan, task: Task) -> Plan:
     if RATE in keys and stored[RATE] == old[RATE]:
         return with_values(config, {key: new[key] for key in keys})
     processes.say(
-        f"WARNING: Muon keeps the learning rate {stored[RATE]:g}, though its default for {config.algorithm} is "
-        f"{new[RATE] / old[RATE]:.2g} times that for {stored.algorithm}. To change it, pass --lr, and add {RATE} to "
+        f"WARNING: Muon keeps the learning rate {stored[RATE]:g}, though its default is now "
+        f"{new[RATE] / old[RATE]:.2g} times that of the stored run. To change it, pass --lr, and add {RATE} to "
         "--allow_config_change."
     )
     return config

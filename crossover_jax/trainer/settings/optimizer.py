@@ -11,8 +11,9 @@ from crossover_jax.trainer.configs.config import basis, given_values, is_open, s
 from crossover_jax.trainer.configs.keys import DEFAULTS, FAMILIES, OPTIMIZERS, Plan, optimizer_family
 from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_for_allreduce
+from crossover_jax.trainer.core.optimizers import optimizer_for_allreduce
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.task import Task

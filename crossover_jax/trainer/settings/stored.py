@@ -36,7 +36,7 @@ from crossover_jax.trainer.configs.keys import (
 from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.configs.values import typed
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, GOSSIP_PRESETS
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
+from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.settings.checks import complete_recorded_values, device_counts, unread_keys
 

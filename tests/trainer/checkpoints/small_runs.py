@@ -111,5 +111,5 @@ def assert_begins_from_mean(new, old, fields=("params", "mu", "nu", "trace", "co
         assert (leaf == leaf[0]).all(), name
         if name.startswith(("algorithm/slow/", "algorithm/reference/")):
             np.testing.assert_array_equal(leaf, new.params[name.rpartition("/")[2]].astype(leaf.dtype))
-        if "/outer/" in name or "/last_update/" in name:
+        if "/outer/" in name or "/last_update/" in name or "/codes/" in name:
             assert not leaf.any(), name

@@ -9,6 +9,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import trainer
+from crossover_jax.algorithms.default_state import with_posted_statistics
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.conversion import convert_optimizer_state
 from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state
@@ -64,8 +65,8 @@ def test_other_optimizers_carry_over_with_the_learning_rate_of_a_new_run(
     assert_begins_from_mean(new.state, old.state)
 
 
-def test_the_user_s_learning_rate_for_muon_stays_with_a_warning(tmp_path, capsys):
-    store(tmp_path, ADVISED["overlap"] | {"optimizer": "muon", "schedule.learning_rate": 0.123})
+def test_the_user_s_learning_rate_for_plain_muon_stays_with_a_warning(tmp_path, capsys):
+    store(tmp_path, ADVISED["overlap"] | {"optimizer": "muon", "muon.plain": True, "schedule.learning_rate": 0.123})
     new = resume(tmp_path, ADVISED["allreduce"] | {"optimizer": "muon"})
     assert new.config.schedule.learning_rate == 0.123
     assert "WARNING: Muon keeps the learning rate 0.123" in capsys.readouterr().out
@@ -112,6 +113,8 @@ def test_the_optimizer_is_found_in_the_state_of_every_algorithm(algorithm):
     run = set_up({"algorithm": algorithm, "optimizer": "adamw"})
     params, _, state = run.program.shapes
     expected = jax.eval_shape(make_optimizer(run.config, 1).init, params)
+    if algorithm == "crossover_overlap":
+        expected = jax.eval_shape(with_posted_statistics, expected)
     assert jax.tree.structure(get_optimizer_state(state)) == jax.tree.structure(expected)
 
 
@@ -127,6 +130,33 @@ def test_gossip_s_adam_goes_on_with_steps_as_long_as_allreduce_s():
     state = convert_optimizer_state(stored, gossip.init(noise[0, 0]), ALLREDUCE, GOSSIP)
     _, steps = jax.vmap(lambda gradients: take_steps(gossip, state, gradients), 1)(noise[200:])
     assert np.linalg.norm(steps.mean(0)) == pytest.approx(np.linalg.norm(expected), rel=0.2)
+
+
+def test_the_share_of_noise_carries_over_between_gossips_and_scales_the_moment_for_allreduce():
+    params = {"a": np.full(4, 2.0, np.float32), "frozen": None, "z": np.ones(2, np.float32)}
+    other = cj.scale_by_gossip_adam(16).init(params)
+    default = with_posted_statistics(other)
+    stored = default._replace(nu=params, noise=np.float32([0.75, 0, 1]))
+    converted = convert_optimizer_state(stored, other, GOSSIP, GOSSIP)
+    np.testing.assert_allclose(converted.signal, [2, 0, 0], atol=1e-5)
+    np.testing.assert_allclose(
+        convert_optimizer_state(converted, default, GOSSIP, GOSSIP).noise, [0.75, 0, 1], atol=1e-5
+    )
+    plain = convert_optimizer_state(stored, optax.scale_by_adam().init(params), GOSSIP, ALLREDUCE)
+    np.testing.assert_allclose([plain.nu["a"][0], plain.nu["z"][0]], [2 * (0.25 + 0.75 / 16), 1 / 16], rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({"muon.plain": True}, {"muon.plain": False}), ({}, {"mean_rank": 0}), ({}, {"num_workers": 1})],
+    ids=str,
+)
+def test_muon_s_correction_may_begin_or_end_with_the_learning_rate_of_a_new_run(first, second, tmp_path):
+    keys = ADVISED["overlap"] | {"optimizer": "muon"}
+    old = store(tmp_path, keys | first)
+    new = resume(tmp_path, keys | second, allow=list(second))
+    assert new.config.schedule.learning_rate == set_up(keys | second).config.schedule.learning_rate
+    assert_begins_from_mean(new.state, old.state)
 
 
 def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_path, monkeypatch):

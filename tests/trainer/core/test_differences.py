@@ -58,6 +58,8 @@ def configured(**keys):
         ({"crossover.wire": "float32"}, "pretrained", False),
         ({"crossover.momentum_rounds": 1}, "pretrained", False),
         ({"algorithm": "outer", "outer.wire": "int8"}, "pretrained", True),
+        ({"algorithm": "crossover_overlap"}, "pretrained", False),
+        ({"algorithm": "crossover_overlap", "mean_rank": 0}, "pretrained", True),
     ],
 )
 def test_differences_are_the_default_for_given_weights_on_a_narrow_wire(keys, given, expected):

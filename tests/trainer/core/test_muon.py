@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 from flax import nnx
 
+import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import RATE
-from crossover_jax.trainer.core.optimizers import optimizer_at
+from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.learning_rate import B2, DECAY, choose_learning_rate
@@ -45,8 +47,10 @@ def with_defaults(stored=None, **keys):
         ({"config": "lm", RATE: 0.016}, 0.016, 0.12),
         ({"config": "lm", DECAY: 5e-4}, 0.02, 5e-4),
         ({"config": "lm", "algorithm": "diloco"}, 0.02, 0.094),
-        ({"config": "lm", "algorithm": "crossover", "num_workers": 4}, 0.039, 0.048),  # times √4
-        ({"config": "lm", "algorithm": "crossover_overlap", "num_workers": 64}, 0.11, 0.017),  # and at most √32
+        ({"config": "lm", "algorithm": "crossover", "num_workers": 4}, 0.02, 0.094),  # its steps are lengthened
+        ({"config": "lm", "algorithm": "crossover_overlap", "num_workers": 64}, 0.02, 0.094),
+        ({"config": "lm", "algorithm": "crossover", "num_workers": 4, "muon.plain": True}, 0.039, 0.048),  # times √4
+        ({"config": "lm", "algorithm": "crossover_overlap", "num_workers": 64, "mean_rank": 0}, 0.11, 0.017),  # √32
     ],
     ids=str,
 )
@@ -56,12 +60,40 @@ def test_the_defaults_follow_width_and_length_unless_the_user_sets_them(keys, ra
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "rate", "is_noted"),
-    [("crossover_overlap", 0.032, True), ("crossover_overlap", 0.09, False), ("allreduce", 0.01, False)],
+    ("keys", "rate", "is_noted"),
+    [
+        ({"mean_rank": 0}, 0.032, True),
+        ({"mean_rank": 0}, 0.09, False),
+        ({}, 0.01, False),
+        ({"algorithm": "allreduce"}, 0.01, False),
+    ],
+    ids=str,
 )
-def test_a_rate_that_is_too_low_for_gossip_is_kept_with_a_note(algorithm, rate, is_noted, capsys):
-    assert with_defaults(config="lm", algorithm=algorithm, num_workers=8, **{RATE: rate})[RATE] == rate
+def test_a_rate_that_is_too_low_for_pure_gossip_is_kept_with_a_note(keys, rate, is_noted, capsys):
+    keys = {"algorithm": "crossover_overlap", RATE: rate} | keys
+    assert with_defaults(config="lm", num_workers=8, **keys)[RATE] == rate
     assert ("Muon needs about 2.8 times AllReduce's learning rate" in capsys.readouterr().out) == is_noted
+
+
+@pytest.mark.parametrize("algorithm", ["crossover_overlap", "crossover"])
+def test_under_gossip_the_mean_step_on_noise_is_as_long_as_allreduce_s(algorithm):
+    params = {"hidden": jnp.zeros((32, 32)), "head": jnp.zeros((32, 32))}
+    roles = {"hidden": cj.Role("matrix", (0,), (1,)), "head": cj.Role("head", (0,), (1,))}
+    noise = np.random.default_rng(0).normal(size=(60, 2, 8, 32, 32)).astype(np.float32)
+
+    def last_step(**keys):
+        keys |= {"num_workers": 8, "schedule.decay": "constant", "schedule.warmup": 0.0, RATE: 0.01, DECAY: 0.0}
+        config = resolved(ONE_DEVICE, None, config="lm", optimizer="muon", **keys)
+        built = make_algorithm(config, make_optimizer(config, len(noise), roles=roles), params)
+        step = cj.per_worker(built.update, 8, replicated=[3], donate=False)
+        new, state = cj.copies((params, built.init(params)), 8)
+        for number, grads in enumerate(noise):
+            old, (new, state) = new, step(dict(zip(params, grads, strict=True)), state, new, number)
+        return np.array([np.linalg.norm((new[name] - old[name]).mean(0)) for name in params])
+
+    expected = last_step(algorithm="allreduce")
+    np.testing.assert_allclose(last_step(algorithm=algorithm), expected, rtol=0.2)
+    assert (last_step(algorithm=algorithm, **{"muon.plain": True}) < 0.5 * expected).all()
 
 
 def test_pretrained_weights_keep_the_rate_and_the_decay_of_their_config(tmp_path):

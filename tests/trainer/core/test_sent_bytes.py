@@ -17,8 +17,9 @@ from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, tasks
 from crossover_jax.trainer.checkpoints.model import open_stored_models
 from crossover_jax.trainer.checkpoints.stored_run import rebuild_config
+from crossover_jax.trainer.core.averaging import shared_reference
 from crossover_jax.trainer.core.evaluate import make_evaluator
-from crossover_jax.trainer.core.program import build_program, place_workers
+from crossover_jax.trainer.core.program import build_program, first_state, place_workers
 from crossover_jax.trainer.core.sent_bytes import count_traffic
 from crossover_jax.trainer.task import Loss
 from crossover_jax.trainer.tasks.nnx import nnx_task
@@ -100,6 +101,24 @@ def test_the_last_mean_is_exact_and_a_rounded_one_errs_by_a_hundredth_of_the_way
     assert error < 0.01 * np.linalg.norm(params.mean(0) - flat(state.algorithm.reference)[0])
     assert exact["consensus_distance"] == pytest.approx(np.sqrt(params.var(0).sum()), rel=1e-4)
     assert rounded["consensus_distance"] == pytest.approx(np.hypot(exact["consensus_distance"], error), rel=1e-4)
+
+
+@pytest.mark.parametrize("simulate", ["yes", "no"])
+def test_the_default_gossip_evaluates_a_mean_of_16_bits_for_half_the_bytes(simulate):
+    config = configured({"algorithm": "crossover_overlap", "simulate": simulate})
+    evaluator, program, workers = evaluator_of(config, jax.devices()[:4])
+    traffic = count_traffic(config, program, evaluator, 100)
+    assert traffic.end == 1.5 * SMALL_BYTES
+    assert traffic.evaluation == pytest.approx(traffic.end / 2, rel=0.04)
+
+    state, rng = first_state(program, workers), np.random.default_rng(0)
+    for spread in 1e-4, 1.0:  # as in fine-tuning, and after a shock
+        noisy = jax.tree.map(lambda x, s=spread: np.float32(rng.normal(x, s)), jax.device_get(state.params))
+        params = jax.tree.map(lambda x, old: jax.device_put(x, old.sharding), noisy, state.params)
+        (mean, _), _ = evaluator.stages.rounded_average((params, state.model_state), shared_reference(state))
+        for found, x in zip(jax.tree.leaves(jax.device_get(mean)), jax.tree.leaves(noisy), strict=True):
+            assert (found == found[:1]).all()
+            assert np.std(found[0] - x.mean(0)) < 2**-15 * np.abs(x).max() + 0.01 * spread
 
 
 @pytest.mark.parametrize(("simulate", "steps"), [("no", 60), ("yes", 64)])

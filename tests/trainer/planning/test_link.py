@@ -16,9 +16,8 @@ import pytest
 import crossover_jax as cj
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
-from crossover_jax.algorithms.low_rank_mean import with_exact_means
+from crossover_jax.algorithms.default import Options, default_algorithm
 from crossover_jax.algorithms.outer_optimizers import count_refusals
-from crossover_jax.algorithms.presets import take_hops
 from crossover_jax.costs import extra_steps, plan
 from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.costs.traced import trace_worker
@@ -61,18 +60,12 @@ def traced(algorithm, num_workers=4):
 OUTER = optax.sgd(0.7, momentum=0.5, nesterov=True)
 
 
-def following(algorithm):
-    return with_exact_means(algorithm, 0, follows=True)
-
-
 def blocking(opt, stream):
-    mix = cj.crossover(4, **take_hops(4, stream), wire="int8")
-    return following(cj.mix_relative(opt, mix, reference_dtype="bfloat16"))
+    return default_algorithm(opt, Options(overlap=False, stream=stream, rank=0))
 
 
 def overlapped(opt, stream=1):
-    deltas = {"relative": True, "reference_dtype": "bfloat16"}
-    return following(cj.crossover_sgd(opt, 4, wire="int8", overlap=True, stream=stream, **deltas))
+    return default_algorithm(opt, Options(stream=stream, rank=0))
 
 
 @pytest.mark.parametrize(

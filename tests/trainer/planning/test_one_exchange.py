@@ -26,7 +26,7 @@ from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step, trace_update
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.settings import link
-from crossover_jax.trainer.task import Variables
+from crossover_jax.trainer.task import Variables, by_name
 from tests.trainer import line
 from tests.trainer.settings.resolving import ONE_DEVICE, parse_command, settle
 
@@ -83,7 +83,7 @@ def count_references(algorithm, params):
 )
 @example(16, 32, 0.4, 5e-5, "sgd", False, True)  # its flags once sent to three peers
 @example(16, 8, 1.0, 5e-5, "adamw", True, True)  # fine-tuning once had no low-rank mean in the plan alone
-@example(16, 4, 6.0, 5e-5, "sgd", True, False)  # blocking, with a reference and no other exact mean
+@example(16, 4, 6.0, 5e-5, "sgd", True, False)  # blocking, without a low-rank mean
 @example(16, 12, 1.0, 0.03, "adamw", False, True)  # pure gossip of three peers
 @example(21, 32, 0.1, 0.03, "sgd", False, True)  # a pure stream, for which only --link sent deltas
 @example(16, 8, 0.1, 5e-5, "adamw", True, False)  # a stream
@@ -143,6 +143,8 @@ def test_turning_overlap_off_changes_no_other_setting_and_no_bytes(flags):
     overlapped, blocking = build(on, task, params), build(off, task, params)
     sent = [bytes_by_step(each, params, 16, 4).mean() for each in (overlapped, blocking)]
     np.testing.assert_allclose(*sent, rtol=0.02)
-    states = [str(jax.eval_shape(each.init, params)) for each in (overlapped, blocking)]
-    assert ["last_update" in state for state in states] == [True, False]
-    assert count_references(overlapped, params) == count_references(blocking, params) == 1
+    names = [list(by_name(jax.eval_shape(each.init, params))) for each in (overlapped, blocking)]
+    is_pure = on.mean_rank == 0
+    message = "optimizer/last_update/w" if is_pure else "codes/w"
+    assert [message in each for each in names] == [True, False]
+    assert count_references(overlapped, params) == count_references(blocking, params) == is_pure
