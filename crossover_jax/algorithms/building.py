@@ -45,8 +45,9 @@ def build_exchange(
     axis: str | None = None,
     leaves: Leaves = None,
     specs: PyTree = None,
+    trusts_optimizer: bool = False,
 ) -> Algorithm:
-    """Join an optimizer to an exchange. The options are those of `crossover_sgd`."""
+    """Join an optimizer to an exchange. The options are those of `crossover_sgd`, and one of `Options`."""
     n, wire = exchange.num_workers, exchange.wire
     if exchange.kind == "allreduce":
         return allreduce_sgd(optimizer, axis, specs=specs, wire=wire)
@@ -57,7 +58,7 @@ def build_exchange(
     if exchange.reference == "following":
         rest = {"all_pairs": all_pairs if exchange.overlap else None, "peers": exchange.peers, "collective": collective}
         options = Options(exchange.overlap, exchange.stream, exchange.rank, wire, **rest, **selection)
-        return default_algorithm(optimizer, options)
+        return default_algorithm(optimizer, options._replace(trusts_optimizer=trusts_optimizer))
     optimizer = sharing_over(optimizer, None if exchange.shares_moment else ())
     relative = exchange.reference is not None
     reference_dtype = reference_dtype if relative else None

@@ -14,6 +14,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import lax
 
 from crossover_jax._base.axes import axis_or_default, check_axis, same_on_all_workers, vary
@@ -23,10 +24,11 @@ from crossover_jax.algorithms.accumulation import agree_on_counters, find_accumu
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer
 from crossover_jax.algorithms.default_state import GossipState, init_state, is_gossip_state
 from crossover_jax.algorithms.default_step import Options, exchange
-from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, make_checked_init
+from crossover_jax.algorithms.optimizers import as_optimizer, is_finite_update, make_checked_init, select_state
 from crossover_jax.algorithms.sending_ahead import AheadState, is_ahead_state
-from crossover_jax.algorithms.statistics import is_statistics
-from crossover_jax.backends.gpus import add_barrier, finish_together, pin_layouts
+from crossover_jax.algorithms.statistics import is_statistics, project_all
+from crossover_jax.backends.gpus import pin_layouts
+from crossover_jax.costs.exact_means import NUM_PROJECTIONS
 from crossover_jax.exchange.codes import Codec
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.packing import select_sent_leaves
@@ -50,15 +52,15 @@ def default_algorithm(optimizer: Optimizer, options: Options) -> Algorithm:
         check_axis(axis := axis_or_default(options.axis))
         accumulates = find_accumulator(state.optimizer) is not None and lax.axis_size(axis) > 1
         before = agree_on_counters(state.optimizer) if accumulates else state.optimizer
-        grads = add_barrier(pin_layouts(grads))
-        updates, after = optimizer.update(grads, before, params, **extra)
-        stepped, after = finish_together(*apply_if_finite(params, updates, after, before))
+        updates, after = optimizer.update(grads := pin_layouts(grads), before, params, **extra)
+        is_finite = _is_finite(params, updates, grads if options.trusts_optimizer else None)
+        stepped, after = select_state(is_finite, (optax.apply_updates(params, updates), after), (params, before))
         if lax.axis_size(axis) == 1:
             return stepped, state._replace(optimizer=after)
 
         mix = partial(exchange, options, grads, params, stepped, state, after)
         if not accumulates:
-            return mix(same_on_all_workers(jnp.asarray(step, jnp.int32)), hides=options.overlap)
+            return mix(same_on_all_workers(jnp.asarray(step, jnp.int32)), hides_behind=is_finite)
 
         def wait() -> tuple[PyTree, GossipState]:
             kept = jax.tree.map(lambda x, old: old if is_statistics(x) else x, after, before, is_leaf=is_statistics)
@@ -68,11 +70,22 @@ def default_algorithm(optimizer: Optimizer, options: Options) -> Algorithm:
             return jax.tree.map(partial(vary, axis=axis), branch())
 
         count, next_count = (find_accumulator(each).gradient_step for each in (before, after))
-        branches = (partial(on_each_worker, each) for each in (partial(mix, count, hides=False), wait))
+        branches = (partial(on_each_worker, each) for each in (partial(mix, count, hides_behind=None), wait))
         params, new = lax.cond(next_count != count, *branches)
         return params, new._replace(optimizer=mark_counters(new.optimizer, state.optimizer))
 
     return Algorithm(init, update)
+
+
+def _is_finite(params: PyTree, updates: PyTree, grads: PyTree | None) -> jax.Array:
+    """Return whether a step may be taken. Deciding by `grads` saves computing the optimizer's step twice."""
+    if (
+        grads is None
+        or any(jnp.result_type(g) != jnp.float32 for g in jax.tree.leaves(grads))
+        or not jax.tree.leaves(grads)
+    ):
+        return is_finite_update(params, updates, ())
+    return is_finite_update((), (), project_all(jax.tree.leaves(grads), NUM_PROJECTIONS)[:, -1].sum())  # as Adam does
 
 
 def estimate_distance(state: PyTree) -> jax.Array | None:
@@ -105,7 +118,7 @@ def update_correlation(state: PyTree) -> jax.Array:
     Returns:
       A number between −1 and 1 for each worker of `state`.
 
-    >>> import crossover_jax as cj, optax
+    >>> import crossover_jax as cj
     >>> algorithm = cj.crossover_sgd(optax.sgd(0.1), 2, overlap=True)
     >>> update_correlation(cj.copies(algorithm.init(jnp.zeros(3)), 2)).tolist()
     [0.0, 0.0]

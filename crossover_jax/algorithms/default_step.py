@@ -1,7 +1,7 @@
 """Runs the two exchanges of the default gossip, after the optimizer's step. `default.py` has their equations."""
 
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,9 +16,18 @@ from crossover_jax.algorithms import damping, low_rank_mean
 from crossover_jax.algorithms.default_state import UPDATE_PROJECTIONS, GossipState, as_before, as_real
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.sending_ahead import CORRELATION_DECAY, cosine, find_longest_lead, scale_lead
-from crossover_jax.algorithms.statistics import from_rows, from_vector, is_statistics, project, to_rows, to_vector
+from crossover_jax.algorithms.statistics import (
+    from_rows,
+    from_vector,
+    hash_positions,
+    is_statistics,
+    project,
+    shorten,
+    to_rows,
+    to_vector,
+)
 from crossover_jax.algorithms.wrappers import check_not_skipped
-from crossover_jax.backends.gpus import beside_gradient, gradient_token, own_zero
+from crossover_jax.backends.gpus import add_barrier, beside_gradient, finish_together, gradient_token, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import SCOPE, default_rank, is_averaged_whole
 from crossover_jax.exchange.codes import Codec
@@ -28,10 +37,12 @@ from crossover_jax.exchange.shards import on_parts, with_auto_axes
 from crossover_jax.exchange.swaps import Swap, choose_swap
 
 Arrays = list[jax.Array]
+GRID_DECAY = 0.8  # the most by which a grid shrinks between two messages of a segment
+HELD_DECAY = 0.95
 
 
 class Options(NamedTuple):
-    """The arguments of `with_crossover`, and two more that the trainer has."""
+    """The arguments of `with_crossover`, two more that the trainer has, and what is known of the optimizer."""
 
     overlap: bool = True
     stream: int = 1
@@ -43,15 +54,16 @@ class Options(NamedTuple):
     specs: PyTree = None
     peers: int = 1
     collective: str | None = None
+    trusts_optimizer: bool = False  # its update is finite just if the squared gradient is
 
 
 class _Leaf(NamedTuple):
-    """What a step knows of one leaf, or of a stack of leaves."""
+    """What a step knows of one leaf, or of a stack of leaves, after gossip."""
 
     old: jax.Array  # x
-    stepped: jax.Array  # x + u
-    units: tuple[jax.Array, ...]  # each peer's codes minus its own
-    grad: jax.Array
+    update: jax.Array  # u in bfloat16, which suffices for the prediction and for statistics
+    units: jax.Array  # the sum of the peers' codes minus its own
+    mixed: jax.Array  # y, in float32 or wider, without the part of u that is held back
 
 
 class _Step(NamedTuple):
@@ -59,7 +71,8 @@ class _Step(NamedTuple):
 
     number: jax.Array
     is_current: jax.Array  # False if a loop has restored this worker's state, whose grids and spans are then its own
-    next_held_share: jax.Array | None  # None for an optimizer that needs no damping
+    share: jax.Array  # of a peer's difference, that gossip adds
+    held_share: jax.Array | None  # for the next step; None for an optimizer that needs no damping
 
 
 def exchange(
@@ -71,9 +84,12 @@ def exchange(
     optimizer_state: PyTree,
     number: jax.Array,
     *,
-    hides: bool,
+    hides_behind: jax.Array | None,
 ) -> tuple[PyTree, GossipState]:
-    """Mix the `stepped` parameters, and return them with the next state. `hides` sends beside the gradient."""
+    """Mix the `stepped` parameters, and return them with the next state.
+
+    With overlap, the message is awaited only after `hides_behind`, a value that needs the whole gradient.
+    """
     check_not_skipped()
     axis, codec = axis_or_default(options.axis), Codec.of(options.wire)
     check_specs(options.specs, axis)
@@ -85,30 +101,42 @@ def exchange(
         return stepped, state._replace(optimizer=optimizer_state)
     grads = jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1)
     old, new, grads = ([as_real(each[i]) for i in sent] for each in (jax.tree.leaves(params), weights, grads))
+    rank = default_rank([x.shape for x in old], lax.axis_size(axis)) if options.rank is None else options.rank
     # A leaf's grid has its place among all leaves, so that it stays there if others are frozen.
     places = np.flatnonzero([x is not None for x in jax.tree.leaves(params, is_leaf=is_none)])[sent]
-    stride = number - state.last_step
-    is_current = (stride >= 0) & (stride <= jnp.maximum(state.stride, 1))
-    step = _Step(number, is_current, damping.find_held_share(state.optimizer, optimizer_state, params))
+
+    stride, share = number - state.last_step, jnp.float32(1 / (swap.peers + 1))
+    held_share = damping.find_held_share(state.optimizer, optimizer_state, params)
+    if held_share is not None and options.overlap and not rank:
+        share *= damping.find_mixed_share(state.correlation)
+    step = _Step(number, (stride >= 0) & (stride <= jnp.maximum(state.stride, 1)), share, held_share)
 
     def send(codes: Arrays) -> Arrays:
-        specs, shared = broadcast_specs(options.specs, params), (number, is_current, gradient_token())
+        specs, shared = broadcast_specs(options.specs, params), (number, step.is_current, gradient_token())
         return on_parts(swap.differences, codes, [specs[i] for i in sent], axis, shared, swap.peers)
 
-    if options.overlap:
-        all_codes = treedef.flatten_up_to(state.codes)
-        codes = [all_codes[i] for i in sent]
-        units = beside_gradient(send, codes, updates=new) if hides else send(codes)
+    updates = [_round_update(y, x) for x, y in zip(old, new, strict=True)]
+    unmixed = [_add_held(y, -u, state, step) for y, u in zip(new, updates, strict=True)]
+    grids = from_vector(state.grids[places], [share] * len(sent))
+    all_codes = treedef.flatten_up_to(state.codes) if options.overlap else []
+    codes = [all_codes[i] for i in sent] if options.overlap else []
+    if not options.overlap:
+        units = send([codec.encode(y, grid, number) for y, grid in zip(unmixed, grids, strict=True)])
+    elif hides_behind is None:
+        units = send(codes)
     else:
-        mixed = (y - _held(x, y, state, step) for x, y in zip(old, new, strict=True))
-        all_codes, codes = [], []
-        units = send([codec.encode(y, state.grids[place], number) for y, place in zip(mixed, places, strict=True)])
+        units = beside_gradient(send, codes, updates=hides_behind.astype(jnp.float32))
+    if swap.peers > 1:
+        units = [sum(x.astype(jnp.float32) for x in units[k :: len(sent)]) for k in range(len(sent))]
+    mixed = [y + _to_weights(each, share * grid) for y, each, grid in zip(unmixed, units, grids, strict=True)]
+    spans = with_auto_axes(partial(_find_spans, like=old, rank=rank), grads, number)
+    # The gradient is freed here. Without the barrier, XLA would repeat the optimizer's step for each reader below.
+    (updates, mixed, spans), optimizer_state = finish_together((updates, mixed, spans), optimizer_state, min_size=2**16)
 
     posts = list(filter(is_statistics, jax.tree.leaves(optimizer_state, is_leaf=is_statistics)))
-    leaves = [_Leaf(old[k], new[k], tuple(units[k :: len(sent)]), grads[k]) for k in range(len(sent))]
-    agree = partial(_agree, swap=swap, rank=options.rank, places=places)
     small = state._replace(optimizer=posts, codes=None, last_step=state.last_step + stride, stride=stride)
-    new, codes, small = with_auto_axes(agree, (new, codes, small), leaves, step, keeps_sharding=True)
+    agree, leaves = partial(_agree, swap=swap, rank=rank, places=places), list(map(_Leaf, old, updates, units, mixed))
+    new, codes, small = with_auto_axes(agree, (old, codes, small), leaves, spans, step, keeps_sharding=True)
 
     for i, x in zip(sent, new, strict=True):
         weights[i] = as_before(x, weights[i])
@@ -126,91 +154,73 @@ def exchange(
 def _agree(
     values: tuple[Arrays, Arrays, GossipState],
     leaves: list[_Leaf],
+    spans: list[Any],
     step: _Step,
     *,
     swap: Swap,
-    rank: int | None,
+    rank: int,
     places: np.ndarray,
 ) -> tuple[Arrays, Arrays, GossipState]:
-    """Add the change of gossip, take the all-reduce, and encode the next message. The state has only small arrays."""
+    """Take the all-reduce, add the low-rank mean, and encode the next message. The state has only small arrays."""
     (weights, codes, state), codec, n = values, swap.codec, lax.axis_size(swap.axis)
-    rank = default_rank([x.shape for x in weights], n) if rank is None else rank
-    stacks = Stacks(weights)
+    stacks = _stack_alike(weights)
     leaves, order = stacks.stack(leaves), places[np.concatenate(stacks.groups)]
     grids = state.grids[order]
-    lead = scale_lead(find_longest_lead(n, swap.peers, swap.stream), state.correlation) if codes else jnp.zeros(())
-    share = 1 / (swap.peers + 1)
-    if step.next_held_share is not None and codes and not rank:
-        share *= damping.find_mixed_share(state.correlation)
+    lead = scale_lead(find_longest_lead(n, swap.peers, swap.stream), state.correlation) * bool(codes)
 
-    def gossip(leaf: _Leaf, unit: jax.Array) -> jax.Array:
-        wide = widened(leaf.old.dtype)
-        return sum(each.astype(wide) for each in leaf.units) * unit.astype(wide)
-
-    def find_spans(leaf: _Leaf) -> Arrays:
-        has_spans = rank and not is_averaged_whole(leaf.old.shape, rank)
-        return list(low_rank_mean.iterate(leaf.grad, omega)) if has_spans else []
-
-    def reduce(leaf: _Leaf, change: jax.Array, bases: Arrays) -> Arrays:
+    def reduce(leaf: _Leaf, bases: Arrays) -> Arrays:
         """Return the part of a leaf that is averaged exactly."""
-        y = leaf.stepped - _held(leaf.old, leaf.stepped, state, step) + change
-        return list(low_rank_mean.project(y, bases)) if bases else [y] * bool(rank)
+        parts = list(low_rank_mean.project(leaf.mixed, bases)) if bases else [leaf.mixed] * bool(rank)
+        return [shorten_for_sum(x, n) for x in parts]
 
-    omega = low_rank_mean.draw_starts(step.number, rank, stacks.shapes)
-    changes, spans = stacks.map(gossip, leaves, from_rows(stacks, share * grids)), stacks.map(find_spans, leaves)
     bases = low_rank_mean.orthonormalize_together(_read_spans(state.spans, spans), swap.axis)
-    parts = jax.tree.map(partial(shorten_for_sum, num_terms=n), stacks.map(reduce, leaves, changes, bases))
-
-    surveys = to_rows(stacks, stacks.map(partial(_survey, codec), leaves))
-    (units, squares, largest_update, finest, zeros), update = surveys[:, :5].T, surveys[:, 5:].sum(0)
-    spreads = (1 + swap.stream / 2 + jnp.abs(lead)) * largest_update
-    proposals = codec.propose_grids(grids * step.is_current, units, spreads, finest, swap.stream)
+    parts = stacks.map(reduce, leaves, bases)
+    survey = partial(_survey, codec, 1 + swap.stream / 2 + jnp.abs(lead))
+    surveys = to_rows(stacks, stacks.map(survey, leaves, from_rows(stacks, grids / swap.peers)))
+    (proposals, zeros, squares), update = surveys[:, :3].T, surveys[:, 3:-1].sum(0)
+    proposals = jnp.maximum(proposals, step.is_current * GRID_DECAY ** (1 / swap.stream) * grids)
+    tags = jnp.append(zeros, checksum_of_words(to_vector([grids, state.spans]).view(jnp.uint32)) >> 8)
     correlation = CORRELATION_DECAY * state.correlation + (1 - CORRELATION_DECAY) * cosine(update, state.last_update)
-    held_share = jnp.zeros(()) if step.next_held_share is None else step.next_held_share
-    # A pair's squared difference is twice the workers' variance, and mixing halves that.
-    variance = jnp.sum(squares * grids**2) * swap.stream / 4
-    averaged = _by_side(spans), [x.mean for x in state.optimizer], [correlation, held_share, variance]
-    tags = jnp.append(zeros, _hash(to_vector([grids, state.spans])))
-    gathered = proposals, jnp.where(step.is_current, tags, -1)
+    # The share comes a step late, which for an oscillation may be the wrong phase. So it keeps its peaks.
+    held_share = jnp.maximum(0 if step.held_share is None else step.held_share, HELD_DECAY * state.held_share)
+    variance = jnp.sum(squares) * swap.stream / 4  # a pair's squared difference is twice that, and mixing halves it
 
-    own = jax.tree.map(lambda x: jnp.where(step.is_current, x, 0), parts)
-    totals, (spans, posts, (correlation, held_share, variance)), (proposals, tags) = _all_reduce(
-        own, averaged, gathered, swap.axis
+    totals, means, (proposals, tags) = _all_reduce(
+        summed=jax.tree.map(lambda x: jnp.where(step.is_current, x, 0), parts),
+        averaged=(_by_side(spans), [x.mean for x in state.optimizer], correlation, held_share, variance),
+        gathered=(proposals, jnp.where(step.is_current, tags, -1)),
+        axis=swap.axis,
     )
-
-    # Workers that are current may still have states of different runs, and must then not mix.
-    are_equal, num_current = ((tags == tags.max(0)) | (tags < 0)).all(0), jnp.sum(tags[:, 0] >= 0)
-    may_mix, grids = step.is_current & are_equal[-1], proposals.max(0)
+    spans, posts, correlation, held_share, variance = means
+    are_equal, num_current = ((tags == tags.max(0)[None]) | (tags < 0)).all(0), jnp.sum(tags[:, 0] >= 0)
+    may_mix = step.is_current & are_equal[-1]  # workers that are current may still have states of different runs
 
     def find_distance(total: jax.Array, own: jax.Array) -> jax.Array:
         count = num_current.astype(own.dtype)
-        return jnp.where(jnp.isfinite(total), (total - count * own) / jnp.maximum(count, 1), 0)
+        return jnp.where(jnp.isfinite(total) & may_mix, (total - count * own) / jnp.maximum(count, 1), 0)
 
-    def finish(leaf: _Leaf, change: jax.Array, distances: Arrays, bases: Arrays, row: jax.Array) -> Arrays:
+    def finish(leaf: _Leaf, distances: Arrays, bases: Arrays, row: jax.Array) -> Arrays:
         """Return a leaf's new weights and codes.
 
         Zeros are spared, which keeps the mean only if all workers have the same. Otherwise the low-rank mean is left
         out, since it would also fill those that they share.
         """
-        grid, has_same_zeros = row[0], row[1] > 0
+        grid, undone, has_same_zeros = row[0], row[1], row[2] > 0
         if bases:
-            change += low_rank_mean.lift([jnp.where(has_same_zeros, d, 0) for d in distances], bases, change.shape)
-        else:
-            change += sum(distances)
-        moves = may_mix & ~(has_same_zeros & _stays_zero(leaf))
-        x = jnp.where(moves, (leaf.stepped + change).astype(leaf.stepped.dtype), leaf.stepped)
-        ahead = lead * (difference(leaf.stepped, leaf.old) - _held(leaf.old, leaf.stepped, state, step))
-        return [x, codec.encode(x + ahead, grid, step.number)] if codes else [x]
+            distances = [low_rank_mean.lift([d * has_same_zeros for d in distances], bases, leaf.old.shape)]
+        x = _add_held(leaf.mixed - _to_weights(leaf.units, undone) + sum(distances), leaf.update, state, step)
+        x = jnp.where(has_same_zeros & _stays_zero(leaf), leaf.old, x.astype(leaf.old.dtype))
+        ahead = _add_held(leaf.update, -leaf.update, state, step)
+        return [x, codec.encode(x + lead * ahead, grid, step.number)] if codes else [x]
 
-    rows = from_rows(stacks, jnp.stack([grids, are_equal[:-1]], 1))
+    undone, grids = jnp.where(may_mix, 0, step.share * grids), proposals.max(0)
+    rows = from_rows(stacks, jnp.stack([grids, undone, are_equal[:-1]], 1))
     results = stacks.unstack(
-        stacks.map(finish, leaves, changes, jax.tree.map(find_distance, totals, parts), bases, rows), weights
+        stacks.map(finish, leaves, jax.tree.map(find_distance, totals, parts), bases, rows), weights
     )
+    num_averaged = jnp.full_like(variance, n)
     state = state._replace(
-        optimizer=[
-            type(old)(mean, jnp.full_like(old.num_averaged, n))
-            for old, mean in zip(state.optimizer, posts, strict=True)
-        ],
+        optimizer=[type(old)(mean, num_averaged) for old, mean in zip(state.optimizer, posts, strict=True)],
         grids=state.grids.at[order].set(grids),
         spans=to_vector(spans, len(state.spans)),
         correlation=correlation,
@@ -233,30 +243,58 @@ def _all_reduce(summed: PyTree, averaged: PyTree, gathered: PyTree, axis: str) -
     return sum_together((summed, averaged, jax.tree.map(lambda x: jnp.where(is_own, finite(x), 0), gathered)), axis)
 
 
-def _held(old: jax.Array, stepped: jax.Array, state: GossipState, step: _Step) -> jax.Array:
-    """Return the part of an update that stays out of the exchange, in float32 or wider."""
-    update = difference(stepped, old)
-    return jnp.zeros_like(update) if step.next_held_share is None else state.held_share * update
+def _round_update(stepped: jax.Array, old: jax.Array) -> jax.Array:
+    """Return an update in bfloat16, by a rounding that the compiler cannot remove for some readers and not others."""
+    update = difference(stepped, old).astype(jnp.float32)
+    return lax.reduce_precision(jnp.where(jnp.abs(update) < 2.0**127, update, 0), 8, 7).astype(jnp.bfloat16)
+
+
+def _add_held(x: jax.Array, update: jax.Array, state: GossipState, step: _Step) -> jax.Array:
+    """Add the part of an update that stays out of the exchange, in float32 or wider."""
+    x = x.astype(widened(x.dtype))
+    return x if step.held_share is None else x + state.held_share * update.astype(x.dtype)
+
+
+def _to_weights(units: jax.Array, grid: jax.Array) -> jax.Array:
+    return units.astype(jnp.float32) * grid
 
 
 def _stays_zero(leaf: _Leaf) -> jax.Array:
     """Return where a weight is zero before and after its update. A large leaf also has new zeros by chance."""
-    return (leaf.old == own_zero(leaf.old)) & (leaf.stepped == own_zero(leaf.stepped))
+    return (leaf.old == own_zero(leaf.old)) & (leaf.update == own_zero(leaf.update))
 
 
 @partial(jax.jit, static_argnames="codec", inline=True)  # traced once for each shape
-def _survey(codec: Codec, leaf: _Leaf) -> jax.Array:
-    """Return five figures of a leaf and the projections of its update, as one vector."""
-    units, update = jnp.abs(leaf.units[0].astype(jnp.float32)), difference(leaf.stepped, leaf.old)
-    update = jnp.where(jnp.isfinite(update), update, 0)
-    figures = units.max(), jnp.sum(units**2), jnp.abs(update).max(), codec.find_finest_grid(leaf.old)
-    return to_vector([*figures, _hash(_stays_zero(leaf)), project(update, UPDATE_PROJECTIONS)])
+def _survey(codec: Codec, reach: jax.Array, leaf: _Leaf, grid: jax.Array) -> jax.Array:
+    """Return a leaf's proposed grid, a checksum of its zeros, its squared difference and its update's projections."""
+    proposals = codec.propose_grid(leaf.old, leaf.units, grid, reach * leaf.update.astype(jnp.float32))
+    zeros = jnp.where(_stays_zero(leaf), hash_positions(leaf.old.shape), 0)
+    shorten_by = partial(shorten, size=UPDATE_PROJECTIONS)
+    figures = (
+        shorten_by(jnp.max, proposals).max(),
+        shorten_by(partial(jnp.sum, dtype=jnp.uint32), zeros).sum(dtype=jnp.uint32) >> 8,  # float32 holds 24 bits
+        shorten_by(jnp.sum, _to_weights(leaf.units, grid) ** 2).sum(),
+    )
+    return to_vector([*figures, project(leaf.update, UPDATE_PROJECTIONS)])
 
 
-def _hash(x: jax.Array) -> jax.Array:
-    """Return a checksum that float32 holds exactly."""
-    words = x.astype(jnp.uint32) if x.dtype == bool else lax.bitcast_convert_type(x, jnp.uint32)
-    return (checksum_of_words(words) >> 8).astype(jnp.float32)
+@jax.named_scope(SCOPE)
+def _find_spans(grads: Arrays, number: jax.Array, *, like: Arrays, rank: int) -> list[Arrays]:
+    """Return this worker's spans for each stack of the leaves `like`, or none for one that is averaged whole."""
+    stacks = _stack_alike(like)
+    omega = low_rank_mean.draw_starts(number, rank, stacks.shapes)
+
+    def iterate(grad: jax.Array) -> Arrays:
+        # Without the barrier, XLA would concatenate the gradients that meet the same factor.
+        has_spans = rank and not is_averaged_whole(grad.shape, rank)
+        return list(low_rank_mean.iterate_in_turn(grad, add_barrier(omega))) if has_spans else []
+
+    return stacks.map(iterate, stacks.stack(grads))
+
+
+def _stack_alike(leaves: Arrays) -> Stacks:
+    """Group leaves by shape and dtype alone, so that the state's vectors do not depend on their sharding."""
+    return Stacks([jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves])
 
 
 def _by_side(spans: list[Arrays]) -> list[Arrays]:

@@ -21,7 +21,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
-from crossover_jax._base.axes import axis_or_default, check_axis
+from crossover_jax._base.axes import axis_or_default, check_axis, mesh_platform
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, widened
@@ -43,6 +43,7 @@ from crossover_jax.exchange.shards import map_shards, with_auto_axes
 
 Values = tuple[list[Array], list[Array]]  # stacks of small leaves, and of matrices
 Factors = tuple[Array, Array]  # one along the rows of a leaf's matrices, and one along their columns
+MAX_FUSED_PRODUCTS = 8  # a GPU adds so many outer products while it writes the weights; a matmul takes two more passes
 RIDGE = 1e-3  # directions weaker than this, relative to the strongest, are mostly rounding errors, and fade out
 _einsum = partial(jnp.einsum, precision=lax.Precision.HIGHEST)  # workers differ only in the low bits of their weights
 
@@ -181,16 +182,30 @@ def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
 @partial(jax.jit, inline=True)
 def iterate(grad: Array, omega: Array) -> Factors:
     """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
-    num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
+    num_matrices, *lengths = _sizes(grad)
     starts = [jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths]
-
-    def normalize(y: Array) -> Array:
-        y = y / jnp.abs(y).max((1, 2), keepdims=True)
-        return jnp.where(jnp.isfinite(y), y, 0)
-
     grad = grad.astype(jnp.float32)
-    rows, columns = project(grad, jax.tree.map(normalize, project(grad, starts)))
-    return normalize(rows), normalize(columns)
+    rows, columns = project(grad, jax.tree.map(_normalize, project(grad, starts)))
+    return _normalize(rows), _normalize(columns)
+
+
+@partial(jax.jit, inline=True)
+def iterate_in_turn(grad: Array, omega: Array) -> Factors:
+    """Return G V and V = Gᵀ G Ω, as `iterate` does. That takes three passes over G, and they need no full precision."""
+    (num_matrices, *lengths), grad = _sizes(grad), grad.astype(jnp.float32)
+    rows, columns = (jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths)
+    rows = _normalize(project(grad, (rows, columns), None)[0])
+    columns = _normalize(project(grad, (rows, columns), None)[1])
+    return _normalize(project(grad, (rows, columns), None)[0]), columns
+
+
+def _sizes(x: Array) -> tuple[int, ...]:
+    return find_matrix_axes(x.shape).sizes(x.shape)
+
+
+def _normalize(y: Array) -> Array:
+    y = y / jnp.abs(y).max((1, 2), keepdims=True)
+    return jnp.where(jnp.isfinite(y), y, 0)
 
 
 @partial(jax.jit, inline=True)
@@ -213,12 +228,12 @@ def _orthonormalize(span: Array) -> Array:
     return lax.fori_loop(0, rank, take_out, padded)[..., :length]
 
 
-@partial(jax.jit, inline=True)
-def project(x: Array, bases: Sequence[Array]) -> Factors:
+@partial(jax.jit, static_argnames="precision", inline=True)
+def project(x: Array, bases: Sequence[Array], precision: lax.Precision | None = lax.Precision.HIGHEST) -> Factors:
     """Return X V, which lies along the rows, and Uᵀ X, which lies along the columns."""
     (u, u_axes), (v, v_axes) = _unflatten([basis.astype(x.dtype) for basis in bases], x.shape)
-    axes = list(range(x.ndim))
-    xv, ux = _einsum(x, axes, v, v_axes, u_axes), _einsum(x, axes, u, u_axes, v_axes)
+    axes, einsum = list(range(x.ndim)), partial(jnp.einsum, precision=precision)
+    xv, ux = einsum(x, axes, v, v_axes, u_axes), einsum(x, axes, u, u_axes, v_axes)
     return xv.reshape(bases[0].shape), ux.reshape(bases[1].shape)
 
 
@@ -228,7 +243,18 @@ def lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
     (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)
     rest = dv - _einsum("srm,srk->skm", u, _einsum("srn,skn->srk", ud, v))
     (left, left_axes), (right, right_axes) = _unflatten([jnp.hstack([u, rest]), jnp.hstack([ud, v])], shape)
-    return _einsum(left, left_axes, right, right_axes, list(range(len(shape))))
+    axes = list(range(len(shape)))
+    if 2 * u.shape[1] > MAX_FUSED_PRODUCTS or mesh_platform() != "gpu":
+        return _einsum(left, left_axes, right, right_axes, axes)
+
+    def spread(factor: Array, labels: list[int], k: int) -> Array:
+        vector = lax.index_in_dim(factor, k, labels.index(len(shape)), keepdims=False)
+        kept = [label for label in labels if label < len(shape)]
+        return lax.broadcast_in_dim(vector.transpose([kept.index(axis) for axis in sorted(kept)]), shape, sorted(kept))
+
+    return sum(
+        (spread(left, left_axes, k) * spread(right, right_axes, k) for k in range(2 * u.shape[1])), start=jnp.zeros(())
+    )
 
 
 def _unflatten(factors: Sequence[Array], shape: Shape) -> list[tuple[Array, list[int]]]:

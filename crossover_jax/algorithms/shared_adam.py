@@ -14,12 +14,19 @@ import optax
 
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax.algorithms.shared_moment import MAX_FEW_WORKERS, Factors, factor_moment, sum_moment
-from crossover_jax.algorithms.sketches import DAMPING, PRODUCT_DECAY, inner_product
-from crossover_jax.algorithms.statistics import PostedStatistics, from_rows, from_vector, project, to_rows, to_vector
+from crossover_jax.algorithms.sketches import DAMPING, PRODUCT_DECAY
+from crossover_jax.algorithms.statistics import (
+    PostedStatistics,
+    from_rows,
+    from_vector,
+    project_all,
+    to_rows,
+    to_vector,
+)
 from crossover_jax.backends.gpus import pin_layouts
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import NUM_PROJECTIONS, count_adam_statistics
-from crossover_jax.exchange.shards import with_auto_axes
+from crossover_jax.exchange.shards import replicate, with_auto_axes
 
 
 class SharedAdamState(NamedTuple):
@@ -63,13 +70,13 @@ def measure_moments(
 
     `moments` are the second moments before this step. A leaf without a gradient is None.
     """
-    stacks = Stacks(grads, moments)
+    stacks = Stacks(grads)
     if num_workers == 1 or not stacks.groups:
         return [(jnp.ones((), jnp.float32), None)] * len(grads), state
     order, stacked = np.concatenate(stacks.groups), stacks.stack(grads)
-    p = to_rows(stacks, stacks.map(lambda g: project(g, NUM_PROJECTIONS), stacked))
-    square = to_rows(stacks, stacks.map(inner_product, stacked, stacked))[:, 0]
-    sums = with_auto_axes(partial(stacks.map, sum_moment), pin_layouts(stacks.stack(moments)))
+    projections = project_all(grads, NUM_PROJECTIONS)
+    p, square = projections[:, :-1], projections[:, -1]
+    sums = replicate(with_auto_axes(partial(stacks.map, sum_moment), pin_layouts(stacks.stack(moments))))
     earlier_total = to_rows(stacks, stacks.map(lambda each: each[0].sum(), sums))[:, 0]
     total = b2 * earlier_total + (1 - b2) * square
 

@@ -4,7 +4,7 @@ It leaves them in its state as one vector. Inside the default gossip, they ride 
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,9 +14,10 @@ from jax import lax
 
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.backends.cpu_forms import concatenate, unpack
+from crossover_jax.backends.gpus import add_barrier
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import SCOPE
-from crossover_jax.exchange.shards import with_auto_axes
+from crossover_jax.exchange.shards import replicate, with_auto_axes
 
 
 class Statistics(NamedTuple):
@@ -42,7 +43,7 @@ def is_statistics(node: Any) -> bool:
 
 def to_vector(tree: PyTree, size: int | None = None) -> jax.Array:
     """Concatenate small arrays, padded to `size`: a state has room also for leaves that turn out to be frozen."""
-    pieces = [x.reshape(-1).astype(jnp.float32) for x in jax.tree.leaves(tree) if x.size]
+    pieces = [x.reshape(-1).astype(jnp.float32) for x in replicate(jax.tree.leaves(tree)) if x.size]
     vector = concatenate(pieces) if pieces else jnp.zeros(0, jnp.float32)
     return vector if size is None else jnp.pad(vector, (0, size - len(vector)))
 
@@ -50,7 +51,7 @@ def to_vector(tree: PyTree, size: int | None = None) -> jax.Array:
 def from_vector(vector: jax.Array, like: PyTree) -> PyTree:
     """Undo `to_vector`."""
     leaves, treedef = jax.tree.flatten(like)
-    return treedef.unflatten(unpack(vector, [x.shape for x in leaves]))
+    return treedef.unflatten(replicate(unpack(vector, [x.shape for x in leaves])))
 
 
 def to_rows(stacks: Stacks, results: Sequence[jax.Array]) -> jax.Array:
@@ -60,7 +61,20 @@ def to_rows(stacks: Stacks, results: Sequence[jax.Array]) -> jax.Array:
 
 def from_rows(stacks: Stacks, rows: jax.Array) -> list[jax.Array]:
     """Cut an array with a row for each leaf into arguments for `stacks.map`."""
-    return unpack(rows.reshape(-1), [(len(group),) * (len(group) > 1) + rows.shape[1:] for group in stacks.groups])
+    shapes = [(len(group),) * (len(group) > 1) + rows.shape[1:] for group in stacks.groups]
+    return replicate(unpack(rows.reshape(-1), shapes))
+
+
+def shorten(reduce: Callable[..., jax.Array], x: jax.Array, size: int) -> jax.Array:
+    """Reduce an array along its rows, or else its columns, if that leaves a vector of at least `size` numbers.
+
+    Reductions along the same axes share one pass over memory. Under any sharding, devices combine partial results.
+    """
+    if x.ndim > 1 and x.size >= size * x.shape[-1] > 0:
+        x = reduce(x, axis=-1)
+    elif x.ndim > 1 and x.shape[-1] >= size:
+        x = reduce(x, axis=tuple(range(x.ndim - 1)))
+    return replicate(x).reshape(-1)
 
 
 @partial(jax.jit, static_argnames="size", inline=True)  # traced once for each shape
@@ -68,27 +82,36 @@ def from_rows(stacks: Stacks, rows: jax.Array) -> list[jax.Array]:
 def project(x: jax.Array, size: int, seed: jax.Array | int = 0) -> jax.Array:
     """Sum an array into `size` buckets with random signs, which preserves inner products in expectation.
 
-    That is no matmul, so it shares a pass over memory with other sums. Under any sharding, devices add partial sums.
+    The result has one more number, the array's squared norm.
 
-    >>> round((project(jnp.ones((100, 400)), 256) ** 2).sum().item() / 40_000)
+    >>> p = project(jnp.ones((100, 400)), 256)
+    >>> round(((p[:-1] ** 2).sum() / p[-1]).item())
     1
     """
 
     def fold(x: jax.Array, seed: jax.Array) -> jax.Array:
-        bits = jnp.broadcast_to(seed, x.shape)
-        for axis in range(x.ndim):
-            bits = (bits + lax.broadcasted_iota(jnp.uint32, x.shape, axis)) * jnp.uint32(0x9E3779B1)
-            bits ^= bits >> 15
-        x = jnp.where(bits * jnp.uint32(0x85EBCA6B) >> 31 == 0, x, -x)
-        kept = min((axis for axis in range(x.ndim) if x.shape[axis] >= size), key=x.shape.__getitem__, default=None)
-        x = x.reshape(-1) if kept is None else x.sum([axis for axis in range(x.ndim) if axis != kept])
-        return jnp.pad(x, (0, -len(x) % size)).reshape(math.ceil(len(x) / size), size).sum(0)
+        x, square = (x.real + x.imag, jnp.abs(x) ** 2) if jnp.iscomplexobj(x) else (x, x**2)
+        signed = shorten(jnp.sum, jnp.where(hash_positions(x.shape, seed) >> 31 == 0, x, -x), size)
+        buckets = jnp.pad(signed, (0, -len(signed) % size)).reshape(math.ceil(len(signed) / size), size)
+        return jnp.append(buckets.sum(0), shorten(jnp.sum, square, size).sum())
 
-    real = x.real + x.imag if jnp.iscomplexobj(x) else x
-    return with_auto_axes(fold, real.astype(jnp.float32), jnp.asarray(seed).astype(jnp.uint32))
+    x = jnp.asarray(x, jnp.complex64 if jnp.iscomplexobj(x) else jnp.float32)
+    return with_auto_axes(fold, x, jnp.asarray(seed).astype(jnp.uint32))
 
 
-def project_together(leaves: Sequence[jax.Array], size: int, seed: jax.Array | int = 0) -> jax.Array:
-    """Project all leaves together onto `size` numbers."""
+def project_all(leaves: Sequence[jax.Array], size: int, seed: jax.Array | int = 0) -> jax.Array:
+    """Return the result of `project` for each leaf, as rows in the order of the groups of `Stacks(leaves)`."""
     stacks = Stacks(leaves)
-    return to_rows(stacks, stacks.map(lambda x: project(x, size, seed), stacks.stack(leaves))).sum(0)
+    return to_rows(stacks, stacks.map(lambda x: project(x, size, seed), stacks.stack(leaves)))
+
+
+def hash_positions(shape: tuple[int, ...], seed: jax.Array | int = 0) -> jax.Array:
+    """Return a random word for each element: a product of one for each axis, which XLA does not keep in memory."""
+    bits = jnp.full(shape, 0x9E3779B1, jnp.uint32)
+    for axis, length in enumerate(shape):
+        start = (jnp.asarray(seed, jnp.uint32) * 16 + axis + 1) * jnp.uint32(0x9E3779B1)
+        words = start + lax.iota(jnp.uint32, length)
+        for factor in 0x85EBCA6B, 0xC2B2AE35:
+            words = (words ^ (words >> 16)) * jnp.uint32(factor)
+        bits *= lax.broadcast_in_dim(add_barrier((words ^ (words >> 16)) | 1), shape, [axis])
+    return bits

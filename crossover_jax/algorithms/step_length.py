@@ -10,7 +10,7 @@ from crossover_jax._base.axes import Axis
 from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.sharing import find_shared_axes, share_statistics
-from crossover_jax.algorithms.statistics import Statistics, from_rows, from_vector, project, to_rows, to_vector
+from crossover_jax.algorithms.statistics import Statistics, from_rows, from_vector, project_all, to_vector
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import STEP_PROJECTIONS
 
@@ -51,7 +51,7 @@ def lengthen_steps() -> optax.GradientTransformationExtraArgs:
             return updates, state
         stacks = Stacks(steps)
         # The projections change at each step, or the slowly changing steps would keep their error.
-        p = to_rows(stacks, stacks.map(lambda x: project(x, STEP_PROJECTIONS, state.num_steps), stacks.stack(steps)))
+        p = project_all(steps, STEP_PROJECTIONS, state.num_steps)[:, :-1]
         own = p, jnp.sum(p**2, 1)
         mean, mean_square = from_vector(state.statistics.mean, own)
         squares = jnp.stack([mean_square, jnp.sum(mean**2, 1)])

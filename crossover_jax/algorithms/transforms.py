@@ -93,7 +93,8 @@ def crossover_adamw(
         options: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
         return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, **options)
 
-    return _add_gossip(make_adamw, overlap, stream, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
+    selection: dict[str, Any] = {"axis": axis, "leaves": leaves, "specs": specs}
+    return _add_gossip(make_adamw, overlap, stream, rank, all_pairs, wire, trusts_optimizer=True, **selection)
 
 
 def crossover_muon(

@@ -194,12 +194,12 @@ def add_barrier(tree: PyTree, min_size: int = 0) -> PyTree:
     return treedef.unflatten(arrays.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
-def finish_together(updates: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
+def finish_together(updates: PyTree, state: PyTree, min_size: int = LARGE_LEAF) -> tuple[PyTree, PyTree]:
     """Make XLA write the optimizer's state with its updates. It might do so last, and keep the gradient until then.
 
     Small leaves are left out: behind a barrier XLA may shard them otherwise, and then starts the exchange late.
     """
-    return add_barrier((updates, state), min_size=LARGE_LEAF)
+    return add_barrier((updates, state), min_size=min_size)
 
 
 def own_zero(like: jax.Array) -> jax.Array:

@@ -1,5 +1,6 @@
 """Stacks leaves of one shape, so that a step's kernels grow with the number of shapes, and not with that of leaves."""
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -36,7 +37,7 @@ class Stacks:
                 alike[tuple(jax.typeof(each[i]) for each in (leaves, *lists)), keys and keys[i]].append(i)
         self.groups: list[list[int]] = []
         for group in alike.values():
-            size = max(1, jnp.size(leaves[group[0]]))
+            size = max(1, math.prod(jnp.shape(leaves[group[0]])))
             # Elsewhere only compiling is slow, and only for many leaves.
             max_leaf = MAX_LEAF_ON_GPUS if mesh_platform() == "gpu" or len(group) > MAX_FUSED_OPERANDS else MAX_LEAF
             length = MAX_STACK // size if size <= max_leaf else 1

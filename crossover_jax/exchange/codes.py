@@ -17,7 +17,6 @@ from crossover_jax.exchange.intervals import Step
 BITS = {"int4": 4, "int8": 8, "bfloat16": 16, "float16": 16}
 GOLDEN_RATIO = 40503  # times 2**−16; its multiples modulo 1 spread evenly
 SUSPECT_SHARE, GROWTH = 0.85, 4  # a difference that takes this share of the range has probably wrapped around
-DECAY = 0.8  # the most by which a grid shrinks between two messages of a segment
 LARGEST_WEIGHT = 1024.0  # larger ones do not coarsen a grid, since they may be masks beside much smaller ones
 
 
@@ -60,24 +59,19 @@ class Codec(NamedTuple):
         units = (units << unused) >> unused
         return jnp.where((theirs == self.blank) | (mine == self.blank) | (units == self.blank), 0, units)
 
-    def propose_grids(
-        self, grids: jax.Array, units: jax.Array, spreads: jax.Array, finest: jax.Array, stream: int
-    ) -> jax.Array:
-        """Return for each leaf a grid whose range is twice the difference that this worker expects.
+    def propose_grid(self, x: jax.Array, seen: jax.Array, grid: jax.Array, spread: jax.Array) -> jax.Array:
+        """Return for each weight a grid whose range is twice the difference that this worker expects.
 
-        `units` is the largest difference that it has seen on these `grids`, and `spreads` what updates may add to one.
+        It has `seen` a difference of so many units of `grid`, and updates may add `spread` to it. On a grid finer than
+        a sixteenth of a weight's last bit, its codes would all be equal.
         """
         if self.bits is None:
-            return jnp.ones_like(grids)
-        seen = units * grids * jnp.where(units > SUSPECT_SHARE * -self.blank, GROWTH, 1)
-        needed = jnp.maximum(seen, spreads) / (-self.blank / 2)
-        return jnp.maximum(needed, jnp.maximum(DECAY ** (1 / stream) * grids, finest))
-
-    @staticmethod
-    def find_finest_grid(x: jax.Array) -> jax.Array:
-        """Return a sixteenth of the last bit of the largest weight. On a finer grid, its codes would all be equal."""
-        largest = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max().astype(jnp.float32)
-        return jnp.clip(largest, 2.0**-40, LARGEST_WEIGHT) * (float(jnp.finfo(widened(x.dtype)).eps) / 16)
+            return jnp.ones_like(x, jnp.float32)
+        seen = jnp.abs(seen.astype(jnp.float32))
+        expected = jnp.maximum(seen * grid * jnp.where(seen > SUSPECT_SHARE * -self.blank, GROWTH, 1), jnp.abs(spread))
+        size = jnp.clip(jnp.abs(x).astype(jnp.float32), 2.0**-40, LARGEST_WEIGHT)
+        proposal = jnp.maximum(expected / (-self.blank / 2), size * (float(jnp.finfo(widened(x.dtype)).eps) / 16))
+        return jnp.where(jnp.isfinite(x) & jnp.isfinite(proposal), proposal, 0)
 
     def pack(self, codes: jax.Array) -> jax.Array:
         """Put two codes of four bits into each byte. The last axis must have an even length."""

@@ -107,6 +107,14 @@ def constrain_shardings(leaves: list[jax.Array], specs: Specs, axis: str) -> lis
     return list(map(lax.with_sharding_constraint, leaves, own))
 
 
+def replicate(tree: Any) -> Any:
+    """Keep small arrays whole on each device of a worker, so that no sharding spreads through them to other arrays."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if all(size == 1 or name in mesh.manual_axes for name, size in mesh.shape.items()):
+        return tree
+    return jax.tree.map(lambda x: _constrain_sharding(x, P(), mesh), tree)
+
+
 def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis: str) -> jax.Array:
     """Sum `function(*shards)` over the leaves on each device, and return the sums as `[devices, ...]`."""
 
