@@ -11,7 +11,7 @@ from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.sharing import SharedClipState, find_shared_axes, mean_together, share_statistics
 from crossover_jax.algorithms.sketches import inner_product, project_tree
-from crossover_jax.algorithms.statistics import Statistics, project_all
+from crossover_jax.algorithms.statistics import Statistics, add_projections, project_all
 from crossover_jax.backends.gpus import after_gradient
 from crossover_jax.backends.stacks import stack_by_shape
 from crossover_jax.costs.exact_means import NORM_PROJECTIONS
@@ -81,8 +81,8 @@ def _clip_late(
     grads: list[jax.Array], state: Statistics, max_norm: float | jax.Array, axes: tuple[str, ...]
 ) -> tuple[jax.Array, Statistics]:
     """Return the factor from the previous step's statistics, and the state with this step's."""
-    (mean, n), projections = state, project_all(grads, NORM_PROJECTIONS).sum(0)
-    p, square = projections[:-1], projections[-1]
+    (mean, n), projections = state, project_all(grads, NORM_PROJECTIONS)
+    p, square = add_projections(projections[:, :-1]), projections[:, -1].sum()
     share = jnp.where(mean[-2] > 0, jnp.maximum(jnp.sum(mean[:-2] ** 2) / mean[-2], 1 / n), 1)
     # One worker alone explains n times the mean square. More than that is new, and may be common to all workers.
     norm = jnp.sqrt(jnp.maximum(share * square, square - n * mean[-1]))

@@ -17,6 +17,7 @@ from crossover_jax.algorithms.default_state import UPDATE_PROJECTIONS, GossipSta
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.sending_ahead import CORRELATION_DECAY, cosine, find_longest_lead, scale_lead
 from crossover_jax.algorithms.statistics import (
+    add_projections,
     from_rows,
     from_vector,
     hash_positions,
@@ -30,14 +31,14 @@ from crossover_jax.algorithms.wrappers import check_not_skipped
 from crossover_jax.backends.gpus import add_barrier, beside_gradient, finish_together, gradient_token, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import SCOPE, default_rank, is_averaged_whole
-from crossover_jax.exchange.codes import Codec
-from crossover_jax.exchange.means import shorten_for_sum, sum_together
+from crossover_jax.exchange.codes import Codec, draw_fraction
+from crossover_jax.exchange.means import pack_for_sum, shorten_for_sum, sum_together, unpack_sum
 from crossover_jax.exchange.packing import Leaves, check_specs, sent_leaf_indices
 from crossover_jax.exchange.shards import on_parts, with_auto_axes
 from crossover_jax.exchange.swaps import Swap, choose_swap
 
 Arrays = list[jax.Array]
-GRID_DECAY = 0.8  # the most by which a grid shrinks between two messages of a segment
+GRID_DECAY = 0.7  # the most by which a grid shrinks between two messages of a segment
 HELD_DECAY = 0.95
 
 
@@ -154,7 +155,7 @@ def exchange(
 def _agree(
     values: tuple[Arrays, Arrays, GossipState],
     leaves: list[_Leaf],
-    spans: list[Any],
+    own_spans: list[Any],
     step: _Step,
     *,
     swap: Swap,
@@ -173,25 +174,28 @@ def _agree(
         parts = list(low_rank_mean.project(leaf.mixed, bases)) if bases else [leaf.mixed] * bool(rank)
         return [shorten_for_sum(x, n) for x in parts]
 
-    bases = low_rank_mean.orthonormalize_together(_read_spans(state.spans, spans), swap.axis)
+    bases = low_rank_mean.orthonormalize_together(_read_spans(state.spans, own_spans), swap.axis)
+    spans = to_vector(_by_side(own_spans))
     parts = stacks.map(reduce, leaves, bases)
     survey = partial(_survey, codec, 1 + swap.stream / 2 + jnp.abs(lead))
     surveys = to_rows(stacks, stacks.map(survey, leaves, from_rows(stacks, grids / swap.peers)))
-    (proposals, zeros, squares), update = surveys[:, :3].T, surveys[:, 3:-1].sum(0)
+    (proposals, zeros, squares), update = surveys[:, :3].T, add_projections(surveys[:, 3:-1])
     proposals = jnp.maximum(proposals, step.is_current * GRID_DECAY ** (1 / swap.stream) * grids)
+    if codec.bits:  # on a constant grid, a difference of a whole range would stay unseen
+        proposals *= 1 + draw_fraction(step.number) / (4 * swap.stream)
     tags = jnp.append(zeros, checksum_of_words(to_vector([grids, state.spans]).view(jnp.uint32)) >> 8)
     correlation = CORRELATION_DECAY * state.correlation + (1 - CORRELATION_DECAY) * cosine(update, state.last_update)
     # The share comes a step late, which for an oscillation may be the wrong phase. So it keeps its peaks.
     held_share = jnp.maximum(0 if step.held_share is None else step.held_share, HELD_DECAY * state.held_share)
     variance = jnp.sum(squares) * swap.stream / 4  # a pair's squared difference is twice that, and mixing halves it
 
-    totals, means, (proposals, tags) = _all_reduce(
-        summed=jax.tree.map(lambda x: jnp.where(step.is_current, x, 0), parts),
-        averaged=(_by_side(spans), [x.mean for x in state.optimizer], correlation, held_share, variance),
+    (totals, packed), means, (proposals, tags) = _all_reduce(
+        summed=(jax.tree.map(lambda x: jnp.where(step.is_current, x, 0), parts), pack_for_sum(spans, n)),
+        averaged=([x.mean for x in state.optimizer], correlation, held_share, variance),
         gathered=(proposals, jnp.where(step.is_current, tags, -1)),
         axis=swap.axis,
     )
-    spans, posts, correlation, held_share, variance = means
+    posts, correlation, held_share, variance = means
     are_equal, num_current = ((tags == tags.max(0)[None]) | (tags < 0)).all(0), jnp.sum(tags[:, 0] >= 0)
     may_mix = step.is_current & are_equal[-1]  # workers that are current may still have states of different runs
 
@@ -222,7 +226,7 @@ def _agree(
     state = state._replace(
         optimizer=[type(old)(mean, num_averaged) for old, mean in zip(state.optimizer, posts, strict=True)],
         grids=state.grids.at[order].set(grids),
-        spans=to_vector(spans, len(state.spans)),
+        spans=to_vector(unpack_sum(packed, len(spans)), len(state.spans)),
         correlation=correlation,
         held_share=held_share,
         distance=jnp.sqrt(variance),

@@ -238,7 +238,7 @@ def project(x: Array, bases: Sequence[Array], precision: lax.Precision | None = 
 
 
 @partial(jax.jit, static_argnames="shape", inline=True)
-def lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
+def lift(distances: Sequence[Array], bases: Sequence[Array], shape: Shape) -> Array:
     """Return U Uᵀ D + (I − U Uᵀ) D V Vᵀ from D V and Uᵀ D, by a single product of the leaf's size."""
     (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)
     rest = dv - _einsum("srm,srk->skm", u, _einsum("srn,skn->srk", ud, v))

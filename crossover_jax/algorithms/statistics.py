@@ -105,6 +105,11 @@ def project_all(leaves: Sequence[jax.Array], size: int, seed: jax.Array | int = 
     return to_rows(stacks, stacks.map(lambda x: project(x, size, seed), stacks.stack(leaves)))
 
 
+def add_projections(rows: jax.Array) -> jax.Array:
+    """Join the leaves' projections into one of the whole tree, with new signs so that similar leaves do not cancel."""
+    return jnp.where(hash_positions(rows.shape, 1) >> 31 == 0, rows, -rows).sum(0)
+
+
 def hash_positions(shape: tuple[int, ...], seed: jax.Array | int = 0) -> jax.Array:
     """Return a random word for each element: a product of one for each axis, which XLA does not keep in memory."""
     bits = jnp.full(shape, 0x9E3779B1, jnp.uint32)

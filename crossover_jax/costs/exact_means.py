@@ -124,7 +124,7 @@ def default_all_reduce_bytes(shapes: Sequence[Shape], rank: int, num_workers: in
     whole = sum(math.prod(shape) for shape in shapes if rank and is_averaged_whole(shape, rank))
     figures = num_workers * (2 * len(shapes) + 1) + 3
     return PROJECTION_BYTES * (
-        whole + 2 * count_spans(shapes, rank) + figures + has_adam * count_adam_statistics(shapes)
+        whole + math.ceil(1.5 * count_spans(shapes, rank)) + figures + has_adam * count_adam_statistics(shapes)
     )
 
 

@@ -205,8 +205,7 @@ def _advise(exchange: Exchange, workload: _Workload) -> Advice:
     """Derive the call and the costs of an exchange."""
     shapes, has_adam = workload.shapes, workload.has_adam
     step = _predict_step(exchange, workload)
-    clipping = [0] * exchange.shares_moment  # most runs clip, and that all-reduce costs only its latency
-    for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam) + clipping:
+    for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam):
         step += allreduce_seconds(num_bytes, exchange.num_workers, workload.link)
     sent = count_sent_bytes(exchange, workload.params, shapes, has_adam=has_adam)
     reason = f"{_describe(exchange)} makes a step {step / workload.work:.3g} times as long as its compute."

@@ -20,6 +20,11 @@ SUSPECT_SHARE, GROWTH = 0.85, 4  # a difference that takes this share of the ran
 LARGEST_WEIGHT = 1024.0  # larger ones do not coarsen a grid, since they may be masks beside much smaller ones
 
 
+def draw_fraction(step: Step) -> jax.Array:
+    """Return a number between 0 and 1 that is the same on all workers, and spreads evenly over the steps."""
+    return (jnp.asarray(step).astype(jnp.uint32) * GOLDEN_RATIO % 2**16).astype(jnp.float32) / 2**16
+
+
 class Codec(NamedTuple):
     """How weights become codes. The lowest code is blank: it stands for no value, and nobody mixes with it.
 
@@ -45,8 +50,7 @@ class Codec(NamedTuple):
         """Round with a dither that all workers share, so that differences have no bias, and equal weights none."""
         if self.bits is None:
             return x.astype(self.dtype)
-        dither = (jnp.asarray(step).astype(jnp.uint32) * GOLDEN_RATIO % 2**16).astype(x.dtype) / 2**16
-        units, levels = jnp.floor(x * (1 / grid).astype(x.dtype) + dither), 2**self.bits
+        units, levels = jnp.floor(x * (1 / grid).astype(x.dtype) + draw_fraction(step).astype(x.dtype)), 2**self.bits
         codes = jnp.maximum(units - levels * jnp.floor(units / levels) + self.blank, self.blank + 1)
         return jnp.where(jnp.isfinite(units), codes, self.blank).astype(self.dtype)
 

@@ -98,6 +98,24 @@ def shorten_for_sum(x: Array, num_terms: int) -> Array:
     return lax.reduce_precision(x, info.nexp, info.nmant - (num_terms - 1).bit_length())
 
 
+def pack_for_sum(x: Array, num_terms: int) -> Array:
+    """Round a vector between −1 and 1 to integers, two in each float32, so that this many such vectors add up exactly.
+
+    That halves its bytes in an all-reduce of float32. Eight terms keep nine bits each, and 128 terms five.
+
+    >>> unpack_sum(2 * pack_for_sum(jnp.array([1.0, -1.0, 0.25]), 2), 3).tolist()
+    [2046.0, -2046.0, 512.0]
+    """
+    high, low = jnp.round(jnp.pad(x, (0, len(x) % 2)) * max(1, 2047 // num_terms)).reshape(2, (len(x) + 1) // 2)
+    return 4096 * high + low
+
+
+def unpack_sum(total: Array, length: int) -> Array:
+    """Return the sum of the vectors that `pack_for_sum` got, times a factor."""
+    high = jnp.round(total / 4096)
+    return jnp.concatenate([high, total - 4096 * high])[:length]
+
+
 def _infinities_to_nan(x: Array) -> Array:
     """Widen `x` to float32 at least, with NaN for infinities, which quantization would clip to a finite number."""
     return jnp.where(jnp.isfinite(x), x, jnp.nan).astype(widened(x.dtype))

@@ -32,8 +32,8 @@ TEXT += ["--config.dataset.eval_split=validation[:4%]", "--config.checkpoint.eve
 LOSS_TOLERANCE, ACCURACY_TOLERANCE = 0.02, 0.01
 # Tests on which low precision would show first. Their oracle is a plain optax loop.
 PRECISION_TESTS = {
-    "pruned weights": ["test_following.py::test_pruned_weights_stay_zero"],
-    "fine fits": ["test_following.py::test_it_fits_as_closely_as_the_plain_loop"],
+    "pruned weights": ["test_fine_fits.py::test_pruned_weights_stay_zero"],
+    "fine fits": ["test_fine_fits.py::test_it_fits_as_closely_as_the_plain_loop"],
     "small gradients": ["test_hidden_faults.py::test_adam_learns_from_small_gradients_in_int8_as_in_the_plain_loop"],
     "rare rows and unlike scales": [
         f"test_shared_moment.py::test_the_final_model_is_as_good_as_the_plain_loop_s[8-{problem}]"

@@ -12,7 +12,8 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs import compiled, plan
-from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes, renewal_bytes, zero_check_bytes
+from crossover_jax.costs.description import count_sent_bytes
+from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 N, RANK, STEP = 6, 2, 3
@@ -137,11 +138,13 @@ def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num
         state = jax.eval_shape(tx.init, params)
         return wire_bytes(lambda *args: tx.update(*args, step=0), params, state, params, num_workers=num_workers)
 
-    gossip = count(cj.as_optax(cj.crossover_sgd(optax.sgd(1.0), num_workers, wire="int8", overlap=True)))
-    means = 2 * (num_workers - 1) / num_workers * (low_rank_bytes(shapes, rank) + measurement_bytes(shapes))
-    riders = renewal_bytes(shapes) + zero_check_bytes(shapes, rank)
-    assert count(cj.crossover_adamw(1e-3)) == pytest.approx(
-        gossip + means + 2 * (num_workers - 1) / num_workers * riders
+    ring, size = 2 * (num_workers - 1) / num_workers, sum(map(math.prod, shapes))
+    means = ring * (low_rank_bytes(shapes, rank) + measurement_bytes(shapes))
+    grids_and_checksums = ring * 4 * num_workers * (2 * len(shapes) + 1)
+    sent = count(cj.crossover_adamw(1e-3))
+    assert sent == pytest.approx(size + means + grids_and_checksums, rel=0.01)
+    assert sent == pytest.approx(
+        count_sent_bytes(plan.default_gossip(num_workers), size, shapes, has_adam=True), rel=0.02
     )
     # The rank leaves room for Adam's projections. The sums of its moments are sent in any case.
     sums = 2 * (num_workers - 1) / num_workers * 4 * sum(map(sum, shapes))

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.algorithms import sending_ahead
-from crossover_jax.algorithms.sending_ahead import update_correlation
+from crossover_jax.algorithms.default import update_correlation
 from crossover_jax.backends import gpus
 from crossover_jax.exchange import rounds
 

@@ -147,8 +147,10 @@ def test_beside_gossip_it_sends_the_counted_bytes():
 
 
 def clip(grads, max_norm, workers):
+    """Return the second of two steps with these gradients, which knows the first one's statistics."""
     tx = cj.clip_by_global_norm(max_norm)
-    return jax.device_get(cj.per_worker(lambda g: tx.update(g, tx.init(g))[0], workers, donate=False)(grads))
+    twice = cj.per_worker(lambda g: tx.update(g, tx.update(g, tx.init(g))[1])[0], workers, donate=False)
+    return jax.device_get(twice(grads))
 
 
 @pytest.mark.parametrize("max_norm", [10.0, 1000.0])
@@ -175,4 +177,13 @@ def test_one_worker_clips_as_optax_does_and_a_nan_stays_with_its_worker():
     grads[0, 0] = np.nan
     clipped = clip(grads, 1.0, 4)
     assert np.isnan(clipped[0]).any()
-    np.testing.assert_allclose(clipped[1:], grads[1:] / np.linalg.norm(grads[1:].sum(0) / 4), rtol=1e-5)
+    share = np.sum(grads[1:].sum(0) ** 2) / np.sum(grads[1:] ** 2) / 4  # of a squared norm, what the mean keeps
+    expected = grads[1:] / np.linalg.norm(grads[1:], axis=1, keepdims=True) / np.sqrt(max(share, 1 / 4))
+    np.testing.assert_allclose(clipped[1:], expected, rtol=1e-5)
+
+
+def test_a_spike_on_all_workers_is_clipped_at_once():
+    tx, rng = cj.clip_by_global_norm(1.0), np.random.default_rng(0)
+    noise, step = rng.standard_normal((16, 300), np.float32), cj.per_worker(tx.update, 16, donate=False)
+    _, state = step(noise, cj.copies(tx.init(noise[0]), 16))
+    assert np.linalg.norm(step(noise + 100, state)[0].mean(0)) == pytest.approx(1, rel=0.01)

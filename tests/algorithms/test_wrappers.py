@@ -286,13 +286,11 @@ def train_with_adamw():
     )
 
 
-@pytest.mark.parametrize(("n", "how"), [(8, "call"), (32, "call"), (32, "moments by hand")])
-def test_a_run_goes_on_from_adamw_with_steps_as_long_as_its_own(n, how):
+@pytest.mark.parametrize("n", [8, 32])
+def test_a_run_goes_on_from_adamw_with_steps_as_long_as_its_own(n):
     schedule, (params, stored), expected = train_with_adamw()
     tx = cj.crossover_adamw(schedule)
     state = cj.load_adamw_state(tx.init(params), stored)
-    if how == "moments by hand":
-        state = optax.tree.set(state, signal=(jnp.float32(0),))
     found = np.concatenate([expected[:1], train(tx, n, (params, state), slice(100, 110))[1]])
     ours, theirs = (np.linalg.norm(np.diff(weights, axis=0), axis=(1, 2)).mean() for weights in (found, expected))
     assert ours == pytest.approx(theirs, rel=0.25)
@@ -311,7 +309,7 @@ def test_train_state_and_nnx_optimizer_go_on_from_adamw():
     for fresh, earlier in (state, stored), (optimizer, stored_optimizer):
         loaded = cj.load_adamw_state(fresh, earlier)
         call, (adam, _, schedule) = loaded.opt_state[1], earlier.opt_state[1]
-        own_adam, _, own_schedule = call.algorithm.optimizer.optimizer
+        own_adam, _, own_schedule = call.algorithm.optimizer
         found, expected = (loaded.step, call.count, *own_adam[:3], own_schedule), (1, 1, *adam, schedule)
         for a, b in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
             np.testing.assert_array_equal(a, b)

@@ -142,7 +142,6 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
     compiled, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
     assert re.fullmatch("c*s[cm]*e[cm]*", launches), launches
     reported = overlap(compiled.as_text(), mesh)
-    # Beside gossip: the norm, Adam's statistics, and the bases and projections of the low-rank mean.
-    assert (reported.share, reported.messages) == (1.0, 5)
-    # The gradient always waits for Adam's statistics. That counts as queued if XLA places their end after it.
-    assert reported.queued <= (case == "explicit")
+    # Beside gossip: its all-reduce, and that of clipping unless XLA has combined the two.
+    assert (reported.share, reported.messages in (2, 3)) == (1.0, True)
+    assert reported.queued == 0

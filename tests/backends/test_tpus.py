@@ -99,9 +99,7 @@ def test_an_overlapped_exchange_has_a_permute_for_each_hop_and_peer(num_workers,
     """Libtpu overlaps a limited number of transfers, which MaxText raises to 100."""
     messages = lower_messages(cj.crossover_adamw(1e-3), num_workers)
     assert [name for name, tensors in messages if "x" in tensors[0]] == [
-        "all_reduce",
         *["collective_permute"] * permutes,
-        "all_reduce",
         "all_reduce",
     ]
 

@@ -13,7 +13,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.__main__ import main
 from crossover_jax.costs import extra_steps, plan
-from crossover_jax.costs.exact_means import assume_shapes, low_rank_bytes, measurement_bytes, renewal_bytes
+from crossover_jax.costs.exact_means import assume_shapes, low_rank_bytes, measurement_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 LINK = plan.Link(rate=100e6, latency=1e-3)  # a million float32 take 40 ms
@@ -178,10 +178,8 @@ def by_trying_all(params, workers, compute, link, inside, overlap):
     usual = plan.default_rank(shapes, workers)
     for name, k in itertools.product(["usual", *["half"] * bool(usual), "pure"], [1, 2, 4, 8, 16]):
         rank, peers = usual // (1 + (name == "half")), 3 if name == "pure" and workers > 8 and k == 1 else 1
-        means = ring(measurement_bytes(shapes)) + ring(
-            renewal_bytes(shapes) + low_rank_bytes(shapes, rank) * bool(rank)
-        )
-        means = 0 if name == "pure" else means + ring(0) * (1 + bool(rank))
+        figures = 4 * (workers * (2 * len(shapes) + 1) + 3)
+        means = 0 if name == "pure" else ring(measurement_bytes(shapes) + low_rank_bytes(shapes, rank) + figures)
         steps = 1.2 + 0.1 * math.log2(k) if name == "pure" else 1.02 + 0.04 * math.log2(k) + 0.05 * (name == "half")
         steps = (1.2 if name == "pure" else 1.02) + 0.1 * math.log2(k) * workers / 8 if workers < 8 else steps
         seconds = int8 / k / link.rate

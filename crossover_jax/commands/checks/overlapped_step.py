@@ -35,7 +35,7 @@ TOLERANCE = 0.05  # the tolerance, relative to the largest weight; it allows for
 
 
 def make_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
-    """Make the gossip of `--algorithm=crossover_overlap`, without its low-rank mean."""
+    """Make overlapped gossip that sends the bytes of `--algorithm=crossover_overlap`, without its all-reduce."""
     return crossover_sgd(optimizer, overlap=True, **_exchange_arguments(model))
 
 

@@ -96,7 +96,7 @@ def test_pruned_weights_stay_zero(name, is_late, overlap):
         return jax.grad(lambda w: jnp.mean((model(w, x) - 1) ** 2))(w) * (w != 0)
 
     state = None
-    if is_late:  # the reference and the prediction still know the dense model
+    if is_late:  # the next message still knows the dense model
         dense, opt_state = train(tx, grad, first, batches, 8)
         state = dense * is_kept, optax.tree.set(opt_state, mu=np.zeros_like(dense))
     found = train(tx, grad, first * is_kept, batches, 8, state)[0]
@@ -117,12 +117,12 @@ def test_the_mean_is_kept_while_rows_are_zero_on_only_some_workers():
 def test_one_workers_zero_is_mixed_in_a_leaf_that_has_a_mask():
     tx, first = cj.with_crossover(optax.sgd(0.0)), np.float32([1, 1, 1, -np.inf])
     weights, opt_state = cj.copies((first, tx.init(first)), 4)
-    found, _ = train(tx, lambda w, _: jnp.zeros(4), first, np.zeros((1, 4)), 4, (weights.at[0, 0].set(0), opt_state))
-    np.testing.assert_allclose(found.mean(0), [0.75, 1, 1, -np.inf], atol=0.01)
+    found, _ = train(tx, lambda w, _: jnp.zeros(4), first, np.zeros((150, 4)), 4, (weights.at[0, 0].set(0), opt_state))
+    np.testing.assert_allclose(found, np.tile([0.75, 1, 1, -np.inf], (4, 1)), atol=0.01)
 
 
 @pytest.mark.parametrize("n", [3, 8])
-def test_the_reference_follows_replaced_weights_in_spite_of_a_workers_nan(n):
+def test_workers_agree_on_all_kinds_of_leaves_in_spite_of_a_workers_nan(n):
     first = {
         "w": draw(70, 40),
         "scalar": draw(),
@@ -134,31 +134,30 @@ def test_the_reference_follows_replaced_weights_in_spite_of_a_workers_nan(n):
     noise[5, 1] = np.nan
     state = cj.copies((jax.tree.map(lambda x: x + np.float32(3), first), tx.init(first)), n)
     found, state = train(tx, lambda w, b: jax.tree.map(lambda x: jnp.full_like(x, b[0]), w), first, noise, n, state)
-    for name in ("w", "scalar"):
-        reference = state.algorithm.reference[name]
-        assert reference.dtype == jnp.bfloat16
-        assert (reference == reference[0]).all()
-        np.testing.assert_allclose(reference.astype(np.float32), found[name], rtol=0.005, atol=0.002)
+    for name in ("w", "scalar", "complex"):
+        np.testing.assert_allclose(found[name].mean(0), first[name] + 3 - 1e-4 * np.nansum(noise) / n, atol=2e-5)
+        assert found[name].std(0).max() < 3e-4 < found["no"].std(0).min()
     assert (found["mask"][:, 1] == -np.inf).all()
-    assert state.algorithm.reference["no"] is None
+    assert state.algorithm.codes["no"] is None
 
 
 @pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
-def test_sharded_workers_renew_the_whole_reference(axis_type):
-    first, specs = {"rows": draw(16, 6), "vector": draw(8)}, {"rows": P("fsdp"), "vector": P()}
+def test_sharded_workers_come_to_their_mean(axis_type):
+    first, specs = {"rows": draw(2, 16, 6), "vector": draw(2, 8)}, {"rows": P("fsdp"), "vector": P()}
     mesh = Mesh(np.reshape(jax.devices()[:4], (2, 2)), ("worker", "fsdp"), axis_types=(axis_type,) * 2)
-    tx = cj.with_crossover(optax.sgd(1.0), rank=1, specs=specs)
-    state = first, tx.init(jax.tree.map(np.ones_like, first))
-    places = specs, cj.state_specs(state[1], first, specs)
+    tx, one = cj.with_crossover(optax.sgd(1.0), rank=1, specs=specs), jax.tree.map(lambda x: x[0], first)
+    places = specs, cj.state_specs(tx.init(one), one, specs)
 
     def step(state):
-        return state[0], tx.update(optax.tree.zeros_like(state[0]), state[1], state[0])[1]
+        updates, opt_state = tx.update(optax.tree.zeros_like(state[0]), state[1], state[0])
+        return optax.apply_updates(state[0], updates), opt_state
 
-    state, step = cj.copies(state, mesh, specs=places), cj.per_worker(step, mesh, out_specs=places)
-    for _ in range(8):
+    state, step = cj.copies((one, tx.init(one)), mesh, specs=places), cj.per_worker(step, mesh, out_specs=places)
+    state = jax.tree.map(lambda x, like: jax.device_put(x, like.sharding), first, state[0]), state[1]
+    for _ in range(40):
         state = jax.block_until_ready(step(state))
-    for name, reference in jax.device_get(state[1].algorithm.reference).items():
-        np.testing.assert_array_equal(reference, np.stack(2 * [first[name].astype(jnp.bfloat16)]))
+    for name, x in jax.device_get(state[0]).items():
+        np.testing.assert_allclose(x, np.stack(2 * [first[name].mean(0)]), atol=1e-3)
 
 
 @pytest.mark.parametrize("overlap", [True, False])
