@@ -10,8 +10,10 @@ import operator
 import sys
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import jax
+import jax.numpy as jnp
 import optax
 from absl import app
 from etils import epath
@@ -20,15 +22,19 @@ from maxtext.common import checkpointing
 from maxtext.common.train_state_nnx import TrainStateNNX, to_checkpoint_dict
 from maxtext.layers.attention_op import AttentionOp
 from maxtext.layers.moe import MoEBiasVar
-from maxtext.optimizers import optimizers
+from maxtext.optimizers import muon, optimizers
 from maxtext.trainers.diloco import diloco
 from maxtext.trainers.diloco.utils import spmd_diloco_checkpointing
 from maxtext.trainers.pre_train import train
 from maxtext.utils import max_utils, maxtext_utils, model_creation_utils, train_utils
+from optax.contrib import _muon
+from orbax.checkpoint import utils
 from orbax.checkpoint import v1 as ocp
 
 import crossover_jax as cj
-from crossover_jax.migrations.calls import list_lost_leaves, match_stored_leaves
+from crossover_jax.algorithms.default import Options, default_algorithm
+from crossover_jax.algorithms.step_length import lengthen_steps
+from crossover_jax.migrations.calls import migrate_call, put_behind_clipping
 
 AXIS = "diloco"
 TOTALS = ("learning/total_weights", "evaluation/total_weights", "evaluation/total_loss")  # other metrics are means
@@ -87,50 +93,58 @@ def initialize_workers(argv: list[str]) -> tuple[Any, Any]:
     """Turn DiLoCo on after MaxText's own checks, which would refuse the kernels that DiLoCo's `vmap` cannot run."""
     config, recorder = initialize(argv)
     check_config(config)
-    maxtext_utils.apply_gradient_clipping = clip_by_mean_norm if config.opt_type == "adamw" else clip_by_own_norm
+    maxtext_utils.apply_gradient_clipping = (lambda grads, *_: grads) if is_corrected(config) else clip_by_own_norm
     return config.replace(enable_diloco=True), recorder
 
 
-def clip_by_mean_norm(grads: nnx.State, state: None, threshold: float) -> nnx.State:
-    """Clip as data parallelism would. MaxText passes only the gradients of `nnx.Param`, so no statistics of fp8."""
-    return cj.clip_by_global_norm(threshold, axis=AXIS).update(grads, state)[0]
+def is_corrected(config: Any) -> bool:
+    """Whether the optimizer is corrected for gossip, and clips by itself.
+
+    A stored run of `adam_pax` or of plain Muon stays as it is, since its learning rate was chosen for that.
+    """
+    if config.opt_type != "muon":
+        return config.opt_type == "adamw"
+    folders = utils.checkpoint_steps_paths(config.checkpoint_dir) if config.enable_checkpointing else []
+    return not folders or any(name.endswith("/squares") for name in name_leaves(describe_workers(folders[0])))
 
 
 def get_specs(tree: Any) -> Any:
     return jax.tree.map(lambda x: getattr(x, "sharding", x).spec, tree)
 
 
+def correct_optimizer(config: Any, *args: Any) -> optax.GradientTransformation:
+    """Build MaxText's AdamW or Muon from the parts of `crossover_adamw` and `crossover_muon`.
+
+    MaxText has several Muons, and all call these functions. Clipping comes first, inside the gossip, whose all-reduce
+    then carries its statistics.
+    """
+
+    def lengthened(module: Any) -> Any:
+        scale = module.scale_by_shape
+        return mock.patch.object(module, "scale_by_shape", lambda **keys: optax.chain(scale(**keys), lengthen_steps()))
+
+    adamw = functools.partial(cj.gossip_adamw, num_workers=config.num_diloco_replicas, axis=AXIS)
+    in_maxtext, in_optax = (mock.patch.object(module, "adamw", adamw) for module in (optax, _muon.alias))
+    with in_maxtext, in_optax, lengthened(muon), lengthened(_muon):
+        optimizer = get_optimizer(config, *args)
+    clip = cj.clip_by_global_norm(config.gradient_clipping_threshold, axis=AXIS)
+    if config.gradient_clipping_threshold <= 0:  # its state stays, so that a resumed run may turn it on or off
+        clip = clip._replace(update=lambda grads, state, *_, **__: (grads, state))
+    return optax.chain(clip, optimizer)
+
+
 def get_gossip_optimizer(config: Any, schedule: optax.Schedule, model: nnx.Module, mesh: jax.sharding.Mesh) -> Any:
+    """Do as `cj.with_crossover`, which would refuse every Muon, and the plain optimizers of stored runs."""
+    optimizer = (correct_optimizer if is_corrected(config) else get_optimizer)(config, schedule, model, mesh)
     specs = get_specs(nnx.as_pure(nnx.state(model, nnx.Param)))
-    options = {"axis": AXIS, "specs": specs}
-    if config.opt_type == "adam_pax":  # only in a stored run, whose learning rate was chosen for uncorrected Adam
-        options |= {"overlap": True, "relative": True, "reference_dtype": "bfloat16"}
-        plain = get_optimizer(config, schedule, model, mesh)
-        init = cj.as_optax(cj.crossover_sgd(plain, config.num_diloco_replicas, **options)).init
-        return cj.with_crossover(plain, axis=AXIS, specs=specs)._replace(init=init)  # its own `init` refuses Adam
-    if config.opt_type != "adamw":
-        return cj.with_crossover(get_optimizer(config, schedule, model, mesh), **options)
-    adam = config.adam_b1, config.adam_b2, config.adam_eps, config.adam_eps_root, config.mu_dtype
-    return cj.crossover_adamw(schedule, *adam, config.adam_weight_decay, optimizers.get_adamw_mask(config), **options)
-
-
-def set_reference(state: nnx.State, params: dict) -> None:
-    """Make these weights the reference of the weight deltas, which must be equal on all workers."""
-    reference = state.optimizer.opt_state.algorithm.reference
-    narrowed = jax.tree.map(lambda x, old: x.astype(old.dtype), params, nnx.to_pure_dict(reference))
-    nnx.replace_by_pure_dict(reference, narrowed)
+    return cj.as_optax(default_algorithm(optimizer, Options(axis=AXIS, specs=specs)))
 
 
 def copy_state(state: Any, config: Any, mesh: jax.sharding.Mesh, state_mesh_shardings: Any, restored: Any) -> Any:
     """Copy a new state for all workers. Unlike MaxText's replicas, they get different keys for dropout."""
     if restored:
-        if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state.inner_state.optimizer)):
-            average = cj.copies(state.params, mesh, specs=get_specs(state.params), axis=AXIS)
-            set_reference(state.inner_state, average)  # the only part that a checkpoint may lack
         return state
     params = nnx.filter_state(state.model, nnx.Param)
-    if config.load_parameters_path:  # the optimizer was initialized before MaxText loaded the weights
-        set_reference(state, nnx.to_pure_dict(params))
     workers = cj.copies(state, mesh, specs=get_specs(state_mesh_shardings), axis=AXIS)
     return diloco.DiLoCoTrainState(workers, params, (), state.optimizer.step.get_value())
 
@@ -226,41 +240,65 @@ def fill(tree: Any, find: Callable[[str], Any]) -> Any:
     return jax.tree.structure(tree).unflatten(map(find, name_leaves(tree)))
 
 
-def match_checkpoint(folder: Any, stored: dict, wanted: dict) -> dict[str, str | None]:
-    """Return each leaf's stored name. Raise `ValueError` for another run's workers, as MaxText restores what fits."""
+def describe_workers(folder: Any) -> dict | None:
+    """Return the shapes of the workers' states in a checkpoint."""
+    return ocp.metadata(folder, checkpointable_name="items").metadata.get("inner_state")
+
+
+def migrate(stored: dict, wanted: dict) -> dict:
+    """Convert the named leaves of all workers, which an earlier release may have saved."""
+    if "opt_state/algorithm/optimizer/0/num_averaged" in wanted:
+        stored = put_behind_clipping(stored, "opt_state/algorithm/")
+    return migrate_call(stored, wanted, lambda name: jnp.zeros_like(wanted[name], device=wanted[name].sharding))
+
+
+def check_checkpoint(folder: Any, stored: dict, wanted: dict) -> None:
+    """Raise `ValueError` for another run's workers, as MaxText restores what fits."""
     advice = f"take a new `run_name` and `load_parameters_path={folder}/items`, which keeps only the weights"
     if not stored:
         raise ValueError(f"this run's checkpoint was written without gossip: {advice}.")
     if stored["step"].shape != wanted["step"].shape:
         (before,), (now,) = stored["step"].shape, wanted["step"].shape
         raise ValueError(f"this run's checkpoint has {before} workers, got {now}: resume with {before}, or {advice}.")
-    sources = match_stored_leaves(stored, wanted)
-    unused = {name for name in list_lost_leaves(stored, sources) if name.startswith("opt_state/")}
-    if different := unused | (wanted.keys() - sources.keys()):
+    shapes = {name: jax.ShapeDtypeStruct(x.shape, x.dtype) for name, x in stored.items()}
+    found = jax.eval_shape(functools.partial(migrate, wanted=wanted), shapes).keys()
+    unused = {name for name in found - wanted.keys() if name.startswith("opt_state/")}
+    if different := unused | (wanted.keys() - found):
         raise ValueError(
             f"this run's checkpoint has another optimizer or model, as {min(different)!r} shows: resume with the first "
             f"settings, including `opt_type`. If MaxText's DiLoCo wrote it, {advice}."
         )
-    return sources
 
 
-def load_workers(load: Callable, stored: dict, sources: dict, step: int, targets: dict) -> dict:
-    """Restore the workers by the names that the checkpoint has for their leaves. What it lacks stays a shape."""
-    wanted = name_leaves(target := targets["items"]["inner_state"])
-    shapes = {source: wanted[name] for name, source in sources.items()}
-    as_stored = target | {"opt_state": fill(stored["opt_state"], lambda name: shapes[f"opt_state/{name}"])}
+def load_workers(load: Callable, stored: dict, step: int, targets: dict) -> dict:
+    """Restore the optimizers by the names that the checkpoint has for their leaves, and convert them."""
+    wanted, shapes = name_leaves(target := targets["items"]["inner_state"]), name_leaves(stored)
+    shardings = {x.shape: x.sharding for x in wanted.values()}
+
+    def place(name: str) -> jax.ShapeDtypeStruct:
+        x = shapes[name]
+        if name in wanted and wanted[name].shape == x.shape:
+            return wanted[name]
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings.get(x.shape, wanted["step"].sharding))
+
+    as_stored = target | fill({"opt_state": stored["opt_state"]}, place)
     restored = load(step, targets | {"items": targets["items"] | {"inner_state": as_stored}})
-    values = name_leaves(restored["items"]["inner_state"])
-    restored["items"]["inner_state"] = fill(target, lambda name: values.get(sources[name], wanted[name]))
+    workers = restored["items"]["inner_state"]
+    values = migrate(name_leaves(workers), wanted)
+
+    def convert(name: str) -> jax.Array:
+        return jax.device_put(values[name].astype(wanted[name].dtype), wanted[name].sharding)
+
+    restored["items"]["inner_state"] = workers | fill({"opt_state": target["opt_state"]}, convert)
     return restored
 
 
 def load_checked_state(manager: Any, *args: Any, **options: Any) -> tuple:
     if manager is not None and manager.latest is not None:
-        stored = ocp.metadata(manager.latest.path, checkpointable_name="items").metadata.get("inner_state")
+        stored = describe_workers(manager.latest.path)
         wanted = to_checkpoint(args[4], options["maxtext_config"])["inner_state"]
-        sources = match_checkpoint(manager.latest.path, name_leaves(stored), name_leaves(wanted))
-        manager.load_checkpointables = functools.partial(load_workers, manager.load_checkpointables, stored, sources)
+        check_checkpoint(manager.latest.path, name_leaves(stored), name_leaves(wanted))
+        manager.load_checkpointables = functools.partial(load_workers, manager.load_checkpointables, stored)
     return load_state(manager, *args, **options)
 
 

@@ -65,7 +65,7 @@ def main() -> None:
     settings = list({word.partition("=")[0]: word for word in [*settings, *others]}.values())
     if args.exchange == "none":
         maxtext_crossover.get_gossip_optimizer = lambda *args, mesh: maxtext_crossover.get_optimizer(*args, mesh)
-        maxtext_crossover.clip_by_mean_norm = maxtext_crossover.clip_by_own_norm
+        maxtext_crossover.is_corrected = lambda config: False
     if args.exchange == "allreduce":
         app.run(train.main, [sys.argv[0], *settings])
     else:

@@ -11,7 +11,7 @@ import time
 import numpy as np
 import pytest
 
-from crossover_jax.costs.exact_means import NORM_PROJECTIONS, measurement_bytes, renewal_bytes
+from crossover_jax.costs.exact_means import NORM_PROJECTIONS, default_all_reduce_bytes
 from crossover_jax.trainer.launch.job import free_port
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.needs import find_trainer_python, in_pid_namespace
@@ -66,8 +66,8 @@ def compiled(step, args):
     weights = jax.tree.leaves(nnx.filter_state(args[0].inner_state.model, nnx.Param))
     return {
         "shapes": [x.shape[1:] for x in weights],
-        "shards": [x.sharding.shard_shape(x.shape)[1:] for x in weights],
         "sent": {x.operation: x.bytes_per_worker for x in found if x.bytes_per_worker},
+        "sums": sum(x.primitive.name == "psum" and any(v.aval.shape for v in x.invars) for x in program),
         "primitives": sorted({x.primitive.name for x in program} - {"axis_index"}),
         "parameters": sum(x.size for x in jax.tree.leaves(args[0].params)),
         "outside_workers": sum(x.size for x in jax.tree.leaves(args[0]) if "diloco" not in x.sharding.spec),
@@ -280,10 +280,10 @@ def test_maxtext_alone_loads_the_model_that_was_evaluated(whole, ordinary):
     assert held_out_loss(ordinary) == pytest.approx(held_out_loss(whole), rel=1e-5)
 
 
-def test_workers_that_begin_with_loaded_weights_send_their_changes_from_those(finetuned):
-    arrays = read_checkpoint(finetuned, 1)
-    weights = {name: x.astype("bfloat16") for name, x in select(arrays, "inner_state/params/").items()}
-    assert as_bytes(select(arrays, "/reference/")) == as_bytes(weights)
+def test_workers_that_begin_with_loaded_weights_keep_them(finetuned, ordinary):
+    loaded = select(read_checkpoint(ordinary, 1), "params/")
+    for name, weights in select(read_checkpoint(finetuned, 1), "inner_state/params/").items():
+        assert (weights == loaded[name]).all()
 
 
 def test_the_workers_mean_gradient_is_clipped_as_with_data_parallelism(ordinary, finetuned):
@@ -293,22 +293,19 @@ def test_the_workers_mean_gradient_is_clipped_as_with_data_parallelism(ordinary,
     assert error < 0.06  # twice that of the estimated norm
 
 
-@pytest.mark.parametrize(("has_initial_weights", "optimizer"), [(False, "adamw"), (True, "adamw"), (False, "adam_pax")])
-def test_a_run_of_an_earlier_release_goes_on(has_initial_weights, optimizer, whole, tmp_path, tmp_path_factory):
-    root, old, new = unpacked("0.12", tmp_path_factory, ["crossover_jax", "examples"]), tmp_path / "a", tmp_path / "b"
-    settings = ["steps=60", "checkpoint_period=40", f"opt_type={optimizer}", *[load(whole)] * has_initial_weights]
+@pytest.mark.parametrize(
+    ("version", "optimizer"), [("0.12", "adamw"), ("0.12", "adam_pax"), ("0.13", "adamw"), ("0.13", "muon")]
+)
+def test_a_run_of_an_earlier_release_goes_on(version, optimizer, tmp_path, tmp_path_factory):
+    root, old, new = unpacked(version, tmp_path_factory, ["crossover_jax", "examples"]), tmp_path / "a", tmp_path / "b"
+    settings = ["steps=60", "checkpoint_period=40", f"opt_type={optimizer}", "decoder_block=llama2"]
     run(root / SCRIPT.relative_to(ROOT), old, *settings, root=root)
     shutil.copytree(old, new, ignore=shutil.ignore_patterns("59", "metrics.jsonl"))
     run("-c", RESUMED, new, *settings)
 
     stored, restored = read_checkpoint(old, 40), read_checkpoint(new / "restored", 0)
-    assert any("/reference/" in name for name in stored) == has_initial_weights
-    of_optimizer = ("/0/", "/2/count") if optimizer == "adamw" else ("/mu/", "/nu/")
-    for part in ("inner_state/params/", "inner_state/step", *of_optimizer):
+    for part in ("inner_state/params/", "inner_state/step", "/mu/", "/nu/", *["/2/count"] * (optimizer == "adamw")):
         assert as_bytes(select(restored, part)) == as_bytes(select(stored, part))
-    expected = select(stored, "/reference/") if has_initial_weights else select(stored, "inner_state/params/")
-    for name, reference in select(restored, "/reference/").items():
-        assert (reference == expected[name].mean(0).astype("bfloat16")).all()
 
     before, after = ({row["step"]: row["learning/loss"] for row in read_metrics(x)} for x in (old, new))
     assert after[41] == pytest.approx(before[41], rel=1e-6)
@@ -328,10 +325,11 @@ def test_only_messages_and_metrics_cross_workers_and_no_copy_is_unused(tmp_path)
     found = look_at_step("compiled", tmp_path, "--workers=4", "gradient_accumulation_steps=2", devices=8)
     print(found)
     assert found["sent"].keys() == {"collective-permute", "all-reduce"}
-    assert 1 < found["sent"]["collective-permute"] / found["parameters"] < 1.1  # int8, and its scales
-    shapes, shards = ([tuple(shape) for shape in found[name]] for name in ("shapes", "shards"))
-    means = measurement_bytes(shapes) + 4 * (NORM_PROJECTIONS + 2) + 2 * renewal_bytes(shards)  # of two devices
+    assert 1 <= found["sent"]["collective-permute"] / found["parameters"] < 1.01  # int8
+    shapes = [tuple(shape) for shape in found["shapes"]]
+    means = default_all_reduce_bytes(shapes, 0, 4, has_adam=True) + 4 * (NORM_PROJECTIONS + 2)
     assert 0 < found["sent"]["all-reduce"] - 1.5 * means < 200  # the metrics
+    assert found["sums"] == 1  # clipping has none of its own
     assert found["primitives"] == ["ppermute", "psum"]  # workers do not agree on the step by a `pmax`
     assert found["outside_workers"] == 1  # the step
 
