@@ -64,6 +64,23 @@ def test_weights_are_loaded_after_the_old_ones_were_freed():
     np.testing.assert_array_equal([params, state.algorithm.slow], 5)
 
 
+@pytest.mark.parametrize("overlap", [True, False])
+def test_the_default_gossip_sends_nothing_of_the_weights_that_were_replaced(overlap):
+    tx, params = cj.with_crossover(optax.sgd(0.2), overlap=overlap), {"loaded": FRESH, "kept": FRESH}
+
+    def train_step(state, grads):
+        updates, opt_state = tx.update(dict.fromkeys(params, grads), state[1], state[0])
+        return optax.apply_updates(state[0], updates), opt_state
+
+    step, state = cj.per_worker(train_step, WORKERS), cj.copies((params, tx.init(params)), WORKERS)
+    for _ in range(4):
+        state = step(state, GRADS)
+    kept = np.array(state[0]["kept"])
+    found, _ = step(cj.load_weights(*state, {"loaded": LOADED}), 0 * GRADS)
+    np.testing.assert_array_equal(found["loaded"], np.tile(LOADED, (WORKERS, 1)))
+    assert np.std(found["kept"], 0).mean() < 0.95 * kept.std(0).mean()
+
+
 def test_a_part_of_a_module_of_nnx_is_loaded_by_its_names():
     nnx = pytest.importorskip("flax.nnx")
     model, other = (nnx.Linear(3, 2, bias_init=jax.random.normal, rngs=nnx.Rngs(seed)) for seed in (0, 1))

@@ -57,5 +57,5 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
         expected |= {"diloco.refuse_outliers": True}
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
-    is_plain = expected.pop("adamw.plain", False) and not case.endswith("resumed")
-    assert resolve_case(case, *["--config.adamw.plain=True"] * is_plain) == expected
+    plain = [f"--config.{key}=True" for key in ("adamw.plain", "muon.plain") if expected.pop(key, False)]
+    assert resolve_case(case, *([] if case.endswith("resumed") else plain)) == expected
