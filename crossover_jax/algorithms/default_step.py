@@ -1,5 +1,6 @@
 """Runs the two exchanges of the default gossip, after the optimizer's step. `default.py` has their equations."""
 
+import itertools
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,7 +29,7 @@ from crossover_jax.algorithms.statistics import (
     to_vector,
 )
 from crossover_jax.algorithms.wrappers import check_not_skipped
-from crossover_jax.backends.gpus import add_barrier, beside_gradient, finish_together, gradient_token, own_zero
+from crossover_jax.backends.gpus import beside_gradient, finish_together, gradient_token, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import SCOPE, default_rank, is_averaged_whole
 from crossover_jax.exchange.codes import Codec, draw_fraction
@@ -287,11 +288,11 @@ def _find_spans(grads: Arrays, number: jax.Array, *, like: Arrays, rank: int) ->
     """Return this worker's spans for each stack of the leaves `like`, or none for one that is averaged whole."""
     stacks = _stack_alike(like)
     omega = low_rank_mean.draw_starts(number, rank, stacks.shapes)
+    factors = itertools.count(1)  # XLA would concatenate the gradients that meet the same Ω; its scale has no effect
 
     def iterate(grad: jax.Array) -> Arrays:
-        # Without the barrier, XLA would concatenate the gradients that meet the same factor.
         has_spans = rank and not is_averaged_whole(grad.shape, rank)
-        return list(low_rank_mean.iterate_in_turn(grad, add_barrier(omega))) if has_spans else []
+        return list(low_rank_mean.iterate(grad, next(factors) * omega)) if has_spans else []
 
     return stacks.map(iterate, stacks.stack(grads))
 

@@ -181,31 +181,20 @@ def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
 
 @partial(jax.jit, inline=True)
 def iterate(grad: Array, omega: Array) -> Factors:
-    """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
-    num_matrices, *lengths = _sizes(grad)
+    """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite.
+
+    Both are even in G. G Gᵀ G Ω would save a pass, but the workers' noise would cancel in its mean.
+    """
+    num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
     starts = [jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths]
+
+    def normalize(y: Array) -> Array:
+        y = y / jnp.abs(y).max((1, 2), keepdims=True)
+        return jnp.where(jnp.isfinite(y), y, 0)
+
     grad = grad.astype(jnp.float32)
-    rows, columns = project(grad, jax.tree.map(_normalize, project(grad, starts)))
-    return _normalize(rows), _normalize(columns)
-
-
-@partial(jax.jit, inline=True)
-def iterate_in_turn(grad: Array, omega: Array) -> Factors:
-    """Return G V and V = Gᵀ G Ω, as `iterate` does. That takes three passes over G, and they need no full precision."""
-    (num_matrices, *lengths), grad = _sizes(grad), grad.astype(jnp.float32)
-    rows, columns = (jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths)
-    rows = _normalize(project(grad, (rows, columns), None)[0])
-    columns = _normalize(project(grad, (rows, columns), None)[1])
-    return _normalize(project(grad, (rows, columns), None)[0]), columns
-
-
-def _sizes(x: Array) -> tuple[int, ...]:
-    return find_matrix_axes(x.shape).sizes(x.shape)
-
-
-def _normalize(y: Array) -> Array:
-    y = y / jnp.abs(y).max((1, 2), keepdims=True)
-    return jnp.where(jnp.isfinite(y), y, 0)
+    rows, columns = project(grad, jax.tree.map(normalize, project(grad, starts, precision=None)), precision=None)
+    return normalize(rows), normalize(columns)
 
 
 @partial(jax.jit, inline=True)

@@ -12,14 +12,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
+from crossover_jax._base.leaves import OwnGradient, PyTree, is_none, widened
 from crossover_jax.algorithms.shared_moment import MAX_FEW_WORKERS, Factors, factor_moment, sum_moment
 from crossover_jax.algorithms.sketches import DAMPING, PRODUCT_DECAY
 from crossover_jax.algorithms.statistics import (
+    CLOCK_PERIOD,
     PostedStatistics,
     from_rows,
     from_vector,
     project_all,
+    read_clock,
     to_rows,
     to_vector,
 )
@@ -27,6 +29,8 @@ from crossover_jax.backends.gpus import pin_layouts
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import NUM_PROJECTIONS, count_adam_statistics
 from crossover_jax.exchange.shards import replicate, with_auto_axes
+
+STEPS_PER_SEED = 4  # one projection's error would stay in the estimate, but the echo needs the same one twice
 
 
 class SharedAdamState(NamedTuple):
@@ -43,6 +47,7 @@ class SharedAdamState(NamedTuple):
 class _Message(NamedTuple):
     """What a worker tells the others. Rows are leaves."""
 
+    clock: jax.Array  # for `read_clock`
     projections: jax.Array  # p, of the gradient
     products: jax.Array  # |p|², and p · d with the earlier step's d = p − ⟨p⟩
     sums: list[list[jax.Array]]  # of the second moment: first along the rows of all leaves, then along their columns
@@ -74,25 +79,39 @@ def measure_moments(
     if num_workers == 1 or not stacks.groups:
         return [(jnp.ones((), jnp.float32), None)] * len(grads), state
     order, stacked = np.concatenate(stacks.groups), stacks.stack(grads)
-    projections = project_all(grads, NUM_PROJECTIONS)
+    clock = read_clock(state.statistics)
+    projections = project_all(grads, NUM_PROJECTIONS, clock // STEPS_PER_SEED)
     p, square = projections[:, :-1], projections[:, -1]
-    sums = replicate(with_auto_axes(partial(stacks.map, sum_moment), pin_layouts(stacks.stack(moments))))
-    earlier_total = to_rows(stacks, stacks.map(lambda each: each[0].sum(), sums))[:, 0]
-    total = b2 * earlier_total + (1 - b2) * square
 
-    like = _Message(p, jnp.zeros((len(p), 2)), [[each[k] for each in sums if len(each) > k] for k in range(2)])
+    def sum_new_moment(moment: jax.Array, grad: jax.Array) -> list[jax.Array]:
+        """Sum both terms apart, or the new moment would stay in memory until the update proves finite."""
+        square = jnp.abs(grad.astype(widened(grad.dtype))) ** 2
+        return [
+            b2 * x + (1 - b2) * y for x, y in zip(*replicate([sum_moment(moment), sum_moment(square)]), strict=True)
+        ]
+
+    sums = with_auto_axes(partial(stacks.map, sum_new_moment), pin_layouts(stacks.stack(moments)), stacked)
+    total = to_rows(stacks, stacks.map(lambda each: each[0].sum(), sums))[:, 0]
+
+    like = _Message(
+        (clock + 1) % CLOCK_PERIOD,
+        p,
+        jnp.zeros((len(p), 2)),
+        [[each[k] for each in sums if len(each) > k] for k in range(2)],
+    )
     mean, n = from_vector(state.statistics.mean, like), state.statistics.num_averaged
     own = from_vector(state.own.tree, _Own(like, jnp.zeros((len(p), 3))))
     weight, own_total, echo = own.scalars.T
 
     mean_square = jnp.maximum(mean.products[:, 0], 1e-30)
     common = (n * (mean.projections**2).sum(1) / mean_square - 1) / jnp.maximum(n - 1, 1)
-    echo = PRODUCT_DECAY * echo + (1 - PRODUCT_DECAY) * jnp.clip(mean.products[:, 1] / mean_square, -1, 1)
+    has_echo = clock % STEPS_PER_SEED != 1  # the last two steps had the same projection
+    echo += has_echo * (1 - PRODUCT_DECAY) * (jnp.clip(mean.products[:, 1] / mean_square, -1, 1) - echo)
     measured = 1 - common - DAMPING * jnp.minimum(echo, 0) ** 2
     noise = state.noise[order]
     noise += jnp.where((n > 1) & (mean_square > 1e-30), weight * (measured - noise), 0)
     # An overflow would stay in the moment and hide the signal for ever. With NaN, the step is left out.
-    r = jnp.where(jnp.isfinite(total), jnp.clip(1 - noise, 0, 1), jnp.nan)
+    r = jnp.where(jnp.isfinite(total + square), jnp.clip(1 - noise, 0, 1), jnp.nan)
 
     def factor(
         grad: jax.Array, sums: list[jax.Array], own_sums: list[jax.Array], row: jax.Array
@@ -105,7 +124,7 @@ def measure_moments(
     products = jnp.stack([p * p, p * (own.message.projections - mean.projections)], 1).sum(2)
     message = to_vector(like._replace(products=products))
     message = jnp.where(jnp.isfinite(message), message, 0)
-    scalars = jnp.stack([(1 - b2) * square / jnp.maximum(total, 1e-30), earlier_total, echo], 1)
+    scalars = jnp.stack([(1 - b2) * square / jnp.maximum(total, 1e-30), total, echo], 1)
     return stacks.unstack(corrections, grads), state._replace(
         noise=state.noise.at[order].set(noise),
         own=OwnGradient(to_vector((message, scalars), len(state.own.tree))),

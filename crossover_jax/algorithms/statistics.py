@@ -19,6 +19,9 @@ from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import SCOPE
 from crossover_jax.exchange.shards import replicate, with_auto_axes
 
+CLOCK_PERIOD = 4096
+MAX_UNSHORTENED = 2**15  # elements
+
 
 class Statistics(NamedTuple):
     """The workers' mean of some statistics of the previous step, which their transformation has averaged itself."""
@@ -39,6 +42,14 @@ class PostedStatistics(Statistics):
 
 def is_statistics(node: Any) -> bool:
     return isinstance(node, Statistics)
+
+
+def read_clock(statistics: Statistics) -> jax.Array:
+    """Return a count of steps from the first number, to which each update adds one modulo `CLOCK_PERIOD`.
+
+    It seeds projections, for which the optimizer's own count would not do: a loop may set back one worker's.
+    """
+    return jnp.round(statistics.mean[0]).astype(jnp.int32)
 
 
 def to_vector(tree: PyTree, size: int | None = None) -> jax.Array:
@@ -66,15 +77,16 @@ def from_rows(stacks: Stacks, rows: jax.Array) -> list[jax.Array]:
 
 
 def shorten(reduce: Callable[..., jax.Array], x: jax.Array, size: int) -> jax.Array:
-    """Reduce an array along its rows, or else its columns, if that leaves a vector of at least `size` numbers.
+    """Reduce a large array along its longer side, if that leaves at least `size` numbers, and flatten it.
 
     Reductions along the same axes share one pass over memory. Under any sharding, devices combine partial results.
+    The shorter side is kept because the gradient of an embedding may lie in a few of its many rows.
     """
-    if x.ndim > 1 and x.size >= size * x.shape[-1] > 0:
-        x = reduce(x, axis=-1)
-    elif x.ndim > 1 and x.shape[-1] >= size:
-        x = reduce(x, axis=tuple(range(x.ndim - 1)))
-    return replicate(x).reshape(-1)
+    start = max((axis for axis in range(x.ndim) if math.prod(x.shape[axis:]) >= size), default=0)
+    if not start or x.size <= MAX_UNSHORTENED:
+        return x.reshape(-1)
+    keeps_rows = size <= math.prod(x.shape[:start]) <= math.prod(x.shape[start:])
+    return replicate(reduce(x, axis=tuple(range(start, x.ndim) if keeps_rows else range(start)))).reshape(-1)
 
 
 @partial(jax.jit, static_argnames="size", inline=True)  # traced once for each shape
@@ -93,7 +105,7 @@ def project(x: jax.Array, size: int, seed: jax.Array | int = 0) -> jax.Array:
         x, square = (x.real + x.imag, jnp.abs(x) ** 2) if jnp.iscomplexobj(x) else (x, x**2)
         signed = shorten(jnp.sum, jnp.where(hash_positions(x.shape, seed) >> 31 == 0, x, -x), size)
         buckets = jnp.pad(signed, (0, -len(signed) % size)).reshape(math.ceil(len(signed) / size), size)
-        return jnp.append(buckets.sum(0), shorten(jnp.sum, square, size).sum())
+        return jnp.append(replicate(buckets.sum(0)), shorten(jnp.sum, square, size).sum())
 
     x = jnp.asarray(x, jnp.complex64 if jnp.iscomplexobj(x) else jnp.float32)
     return with_auto_axes(fold, x, jnp.asarray(seed).astype(jnp.uint32))

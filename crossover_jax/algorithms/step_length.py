@@ -10,7 +10,15 @@ from crossover_jax._base.axes import Axis
 from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.sharing import find_shared_axes, share_statistics
-from crossover_jax.algorithms.statistics import Statistics, from_rows, from_vector, project_all, to_vector
+from crossover_jax.algorithms.statistics import (
+    CLOCK_PERIOD,
+    Statistics,
+    from_rows,
+    from_vector,
+    project_all,
+    read_clock,
+    to_vector,
+)
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import STEP_PROJECTIONS
 
@@ -18,9 +26,8 @@ DECAY = 0.9
 
 
 class StepLengthState(NamedTuple):
-    num_steps: jax.Array  # shape=(), dtype=int32
     squares: jax.Array  # shape=(2 · leaves,): for each leaf, moving averages of ⟨|p|²⟩ and |⟨p⟩|²
-    statistics: Statistics  # for each leaf, ⟨p⟩ and ⟨|p|²⟩
+    statistics: Statistics  # a clock, and for each leaf ⟨p⟩ and ⟨|p|²⟩
 
 
 def lengthen_steps() -> optax.GradientTransformationExtraArgs:
@@ -39,8 +46,8 @@ def lengthen_steps() -> optax.GradientTransformationExtraArgs:
 
     def init(params: PyTree) -> StepLengthState:
         num_leaves = len(jax.tree.leaves(params))
-        statistics = Statistics.zeros(num_leaves * (STEP_PROJECTIONS + 1))
-        return StepLengthState(jnp.zeros((), jnp.int32), jnp.zeros(2 * num_leaves, jnp.float32), statistics)
+        statistics = Statistics.zeros(num_leaves * (STEP_PROJECTIONS + 1) + 1)
+        return StepLengthState(jnp.zeros(2 * num_leaves, jnp.float32), statistics)
 
     def update(
         updates: PyTree, state: Any, params: PyTree = None, *, worker_axes: Axis | None = None, **extra: Any
@@ -49,20 +56,18 @@ def lengthen_steps() -> optax.GradientTransformationExtraArgs:
         (steps, treedef), axes = jax.tree.flatten(updates), find_shared_axes(worker_axes)
         if not (steps and axes):
             return updates, state
-        stacks = Stacks(steps)
+        stacks, clock = Stacks(steps), read_clock(state.statistics)
         # The projections change at each step, or the slowly changing steps would keep their error.
-        p = project_all(steps, STEP_PROJECTIONS, state.num_steps)[:, :-1]
-        own = p, jnp.sum(p**2, 1)
-        mean, mean_square = from_vector(state.statistics.mean, own)
+        p = project_all(steps, STEP_PROJECTIONS, clock)[:, :-1]
+        own = (clock + 1) % CLOCK_PERIOD, p, jnp.sum(p**2, 1)
+        _, mean, mean_square = from_vector(state.statistics.mean, own)
         squares = jnp.stack([mean_square, jnp.sum(mean**2, 1)])
         squares += DECAY * from_vector(state.squares, squares)
         most = jnp.maximum(state.statistics.num_averaged, 1)
         factors = jnp.sqrt(jnp.clip(squares[0] / jnp.maximum(squares[1], 1e-30), 1, most))
         factors = stacks.unstack(from_rows(stacks, factors), steps)
-        return treedef.unflatten((x * f).astype(x.dtype) for x, f in zip(steps, factors, strict=True)), StepLengthState(
-            state.num_steps + 1,
-            to_vector(squares, len(state.squares)),
-            share_statistics(state.statistics, to_vector(own), axes),
-        )
+        steps = [(x * factor).astype(x.dtype) for x, factor in zip(steps, factors, strict=True)]
+        statistics = share_statistics(state.statistics, to_vector(own), axes)
+        return treedef.unflatten(steps), StepLengthState(to_vector(squares, len(state.squares)), statistics)
 
     return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))

@@ -16,7 +16,7 @@ from crossover_jax.costs.exact_means import (
     measurement_bytes,
 )
 from crossover_jax.costs.step_times import OVERLAP_PEERS
-from crossover_jax.costs.transfers import ALL_BYTES, INT2_BYTES
+from crossover_jax.costs.transfers import ALL_BYTES, CODE_BYTES, INT2_BYTES
 
 GOSSIP_WIRE = "int8"
 KINDS = ("allreduce", "gossip", "outer", "diloco")
@@ -109,7 +109,11 @@ def count_sent_bytes(exchange: Exchange, params: float, shapes: Sequence[Shape],
     ring = 2 * (exchange.num_workers - 1) / exchange.num_workers
     if exchange.kind == "diloco":
         return ring * INT2_BYTES * params / exchange.every
-    model = ALL_BYTES[exchange.wire or "float32"] * params
+    if exchange.reference == "following":  # of an odd number of workers, one has no peer for each segment
+        paired = 1 - exchange.num_workers % 2 / exchange.num_workers
+        model = paired * CODE_BYTES[exchange.wire or "float32"] * params
+    else:
+        model = ALL_BYTES[exchange.wire or "float32"] * params
     if exchange.kind == "allreduce":
         return ring * model
     exact_means = list_exact_means(exchange, shapes, has_adam=has_adam)

@@ -112,8 +112,8 @@ def count_spans(shapes: Sequence[Shape], rank: int | None) -> int:
 
 
 def count_adam_statistics(shapes: Sequence[Shape]) -> int:
-    """Count the numbers that Adam posts to the default gossip: projections, two products, and the moment's sums."""
-    return (NUM_PROJECTIONS + 2) * len(shapes) + _count_sums(shapes)
+    """Count the numbers that Adam posts to the default gossip: projections, two products, sums and a clock."""
+    return (NUM_PROJECTIONS + 2) * len(shapes) + _count_sums(shapes) + 1
 
 
 def default_all_reduce_bytes(shapes: Sequence[Shape], rank: int, num_workers: int, *, has_adam: bool) -> int:

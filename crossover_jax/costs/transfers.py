@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 adds a scale per 256 values
 ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and streamed gossip may also send int4
+CODE_BYTES = {"float32": 4.0, "bfloat16": 2.0, "float16": 2.0, "int8": 1.0, "int4": 0.5}  # of the default gossip
 INT2_BYTES = 17 / 64  # only `diloco` sends int2
 
 

@@ -35,7 +35,7 @@ def migrate_call(stored: Leaves, like: Leaves, begin: Callable[[str], Any]) -> d
         state, added = _convert_adam(state, like, node)
         new += added
     # Up to version 0.13, clipping had no state, and Muon's steps were not lengthened.
-    for node in _find_nodes(like, STATISTICS) + _find_nodes(like, {"num_steps", "squares", "statistics"}):
+    for node in _find_nodes(like, STATISTICS) + _find_nodes(like, {"squares", "statistics"}):
         new += [] if _below(state, node) else _below(like, node)
     return state | {name: begin(name) for name in new}
 

@@ -42,7 +42,7 @@ class Run:
     """Workers that descend along random gradients of a given size, beside the sum of those in float64."""
 
     def __init__(self, form, seed=0):
-        self.n, self.tx, self._step = self.compile(form)
+        self.n, self.tx, self.step = self.compile(form)
         self.rng = np.random.default_rng(seed)
         first = draw(self.rng)
         self.state = cj.copies((first, self.tx.init(first)), self.n)
@@ -69,7 +69,7 @@ class Run:
     def train(self, steps, scale=1e-3):
         for _ in range(steps):
             grads = draw(self.rng, self.n, scale=scale)
-            self.state = self._step(self.state, grads)
+            self.state = self.step(self.state, grads)
             self.mean = jax.tree.map(lambda x, g: x - g.mean(0, np.float64), self.mean, grads)
         return self
 
@@ -131,7 +131,7 @@ def test_the_others_still_agree_beside_a_worker_that_stays_broken(form, fault):
     for _ in range(60):
         grads = draw(run.rng, run.n, scale=1e-3)
         grads["vector"][0] *= np.nan if fault == "has NaN gradients" else 1
-        run.state = run._step(run.state, grads)
+        run.state = run.step(run.state, grads)
         if fault == "is always restored":
             run.restore(0, stuck)
     # Without an exchange, the spread would be 8e-3.
@@ -158,7 +158,8 @@ def test_a_mesh_agrees_with_the_simulation(form):
     simulated, run = Run(form).train(8), Run(form)
     mesh = cj.make_mesh(run.n, devices=jax.devices()[: run.n])
     run.state = jax.device_put(run.state, jax.NamedSharding(mesh, jax.P("worker")))
-    run._step = lambda *args, step=cj.per_worker(make_step(run.tx), mesh): jax.block_until_ready(step(*args))
+    step = cj.per_worker(make_step(run.tx), mesh)
+    run.step = lambda *args: jax.block_until_ready(step(*args))
     for name, x in run.train(8).weights.items():  # a last bit may move a code by one unit
         np.testing.assert_allclose(x, simulated.weights[name], atol=2e-4)
         assert np.abs(x - simulated.weights[name]).mean() < 1e-5
@@ -193,7 +194,7 @@ SCALES = {  # the curvature and the noise of each weight, its start, and how oft
     "rows of unlike noise": (1, ROWS, 0, 1),
     "rare rows": (1, 1, 0, np.sqrt(ROWS)),
     "a large offset in one row": (1, 1, 1000 * (ROWS == 1), 1),
-    "a mask of −1e9 in one row": (ROWS < 1, ROWS < 1, -1e9 * (ROWS == 1), 1),
+    "a mask of -1e9 in one row": (ROWS < 1, ROWS < 1, -1e9 * (ROWS == 1), 1),
 }
 
 
@@ -206,15 +207,14 @@ def test_sgd_on_unlike_scales_ends_as_the_plain_loop(n):
     @functools.partial(jax.jit, static_argnums=0)
     def run(n, curvature, spread, start, frequency):
         def step(state, noise, chance):
-            grads = (
-                (chance < frequency[None]) * ((curvature * (state[0] - start - 1))[None] + spread[None] * noise)
-            ).mean(0)
-            return make_step(tx)(state, grads), None
+            grads = (chance < frequency[None]) * ((curvature * (state[0] - start - 1))[None] + spread[None] * noise)
+            return make_step(tx)(state, grads.mean(0)), None
 
         tx = cj.with_crossover(sgd) if n else sgd
         each, state = cj.per_worker(step, n, split=[1, 2]) if n else step, (start, tx.init(start))
         state = jax.lax.scan(lambda s, b: each(s, *b), cj.copies(state, n) if n else state, (noise, chance))[0]
-        return jnp.mean(curvature * frequency * (state[0] - start - 1) ** 2)  # of each worker's own weights
+        errors = state[0].reshape(-1, *start.shape) - start[None] - 1  # of each worker's own weights
+        return jnp.mean((curvature * frequency)[None] * errors**2)
 
     for name, values in SCALES.items():
         values = [np.broadcast_to(x, (32, 24)).astype("f4") for x in values]

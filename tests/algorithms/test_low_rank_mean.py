@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.costs import compiled, plan
 from crossover_jax.costs.description import count_sent_bytes
-from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes
+from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes, zero_check_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 N, RANK, STEP = 6, 2, 3
@@ -142,7 +142,7 @@ def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num
     means = ring * (low_rank_bytes(shapes, rank) + measurement_bytes(shapes))
     grids_and_checksums = ring * 4 * num_workers * (2 * len(shapes) + 1)
     sent = count(cj.crossover_adamw(1e-3))
-    assert sent == pytest.approx(size + means + grids_and_checksums, rel=0.01)
+    assert sent == pytest.approx(size * (1 - num_workers % 2 / num_workers) + means + grids_and_checksums, rel=0.01)
     assert sent == pytest.approx(
         count_sent_bytes(plan.default_gossip(num_workers), size, shapes, has_adam=True), rel=0.02
     )

@@ -178,7 +178,7 @@ def by_trying_all(params, workers, compute, link, inside, overlap):
     usual = plan.default_rank(shapes, workers)
     for name, k in itertools.product(["usual", *["half"] * bool(usual), "pure"], [1, 2, 4, 8, 16]):
         rank, peers = usual // (1 + (name == "half")), 3 if name == "pure" and workers > 8 and k == 1 else 1
-        figures = 4 * (workers * (2 * len(shapes) + 1) + 3)
+        figures = 4 * (workers * (2 * len(shapes) + 1) + 4)
         means = 0 if name == "pure" else ring(measurement_bytes(shapes) + low_rank_bytes(shapes, rank) + figures)
         steps = 1.2 + 0.1 * math.log2(k) if name == "pure" else 1.02 + 0.04 * math.log2(k) + 0.05 * (name == "half")
         steps = (1.2 if name == "pure" else 1.02) + 0.1 * math.log2(k) * workers / 8 if workers < 8 else steps
@@ -260,7 +260,7 @@ def test_the_command_says_what_to_take_and_why(capsys, monkeypatch):
     assert main([*given, "5gbit"]) == 0
     title, take, flags, reason, steps, *_ = capsys.readouterr().out.splitlines()
     assert title == "To train from scratch with adamw:"
-    assert take == "Take  crossover_adamw(lr): 218.2 ms and 36.64 MB a step."
+    assert take == "Take  crossover_adamw(lr): 216.9 ms and 35.97 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 makes a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert steps.startswith("Expect about 4 % more steps than AllReduce")
@@ -296,7 +296,7 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --link 400gbit --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --link 400gbit --link-us 20000", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --link 400gbit --link-us 20000", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 400gbit --link-us 200000", "--algorithm=crossover_overlap --config.mean_rank=0"),
         ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap"),
         ("--workers 9 --link 50gbit", "--algorithm=crossover_overlap"),
@@ -384,8 +384,8 @@ def test_the_exact_means_are_counted_by_hand():
     link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
     advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
     assert advice.take == "crossover_adamw(lr)"
-    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (1000 + 31) * 4  # and the slices
-    assert advice.step == pytest.approx(4.0 + 4 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
+    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (32 * 5 + 4) * 4  # and the grids
+    assert advice.step == pytest.approx(4.0 + 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
 
 
 def test_many_workers_take_their_mean_more_often():
