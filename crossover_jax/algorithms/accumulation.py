@@ -11,8 +11,8 @@ from crossover_jax._base.leaves import PyTree, contains_node, is_masked
 COUNTERS = ("mini_step", "gradient_step")
 
 
-def find_accumulator(state: PyTree) -> optax.MultiStepsState | None:
-    """Return the state of a `MultiSteps` that trains all leaves, and whose steps do not depend on the gradients."""
+def find_accumulator(state: PyTree) -> Any:
+    """Return the state of a `MultiSteps` that trains all leaves, and whose steps ignore the gradients, or None."""
     found = list(filter(_is_accumulator, jax.tree.leaves(state, is_leaf=_is_accumulator)))
     if len(found) != 1 or contains_node(found[0].acc_grads, is_masked) or jax.tree.leaves(found[0].skip_state):
         return None

@@ -6,7 +6,7 @@
     q <- (x + lead u) / grid, modulo 256    the next message, which predicts the next update
 
 Both exchanges add up to zero over the workers, so they keep the workers' mean whatever the state holds.
-`default_step.py` has the parts of a step, and `default_state.py` the state.
+`default_step.py` has the second line, `default_mean.py` the last two, and `default_state.py` the state.
 """
 
 from functools import partial
@@ -48,6 +48,7 @@ def default_algorithm(optimizer: Optimizer, options: Options) -> Algorithm:
         codec, sent = Codec.of(options.wire) if options.overlap else None, select_sent_leaves(params, options.leaves)
         return init_state(make_checked_init(optimizer)(params), sent, codec, options.rank)
 
+    @jax.numpy_dtype_promotion("standard")
     def update(grads: PyTree, state: GossipState, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
         check_axis(axis := axis_or_default(options.axis))
         accumulates = find_accumulator(state.optimizer) is not None and lax.axis_size(axis) > 1
@@ -79,13 +80,10 @@ def default_algorithm(optimizer: Optimizer, options: Options) -> Algorithm:
 
 def _is_finite(params: PyTree, updates: PyTree, grads: PyTree | None) -> jax.Array:
     """Return whether a step may be taken. Deciding by `grads` saves computing the optimizer's step twice."""
-    if (
-        grads is None
-        or any(jnp.result_type(g) != jnp.float32 for g in jax.tree.leaves(grads))
-        or not jax.tree.leaves(grads)
-    ):
+    leaves = jax.tree.leaves(grads)
+    if {jnp.result_type(g) for g in leaves} != {jnp.dtype(jnp.float32)}:  # a narrower moment overflows sooner
         return is_finite_update(params, updates, ())
-    return is_finite_update((), (), project_all(jax.tree.leaves(grads), NUM_PROJECTIONS)[:, -1].sum())  # as Adam does
+    return is_finite_update((), (), project_all(leaves, NUM_PROJECTIONS)[:, -1].sum())  # as Adam does
 
 
 def estimate_distance(state: PyTree) -> jax.Array | None:

@@ -125,7 +125,7 @@ def draw_starts(step: Step, rank: int, shapes: Sequence[Shape]) -> Array:
 def _find_spans(grads: list[Array], step: Step, *, matrices: Stacks, rank: int) -> list[Factors]:
     """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each stack of leaves."""
     omega = draw_starts(step, rank, matrices.shapes)
-    return optax.tree.cast(matrices.map(lambda grad: iterate(grad, omega), grads), jnp.float16)
+    return jax.tree.map(lambda x: x.astype(jnp.float16), matrices.map(lambda grad: iterate(grad, omega), grads))
 
 
 @jax.named_scope(SCOPE)

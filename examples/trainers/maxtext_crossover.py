@@ -185,7 +185,8 @@ def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State,
     inner = jax.tree.map(lambda spec: jax.NamedSharding(inner_mesh, spec), specs)
     params = nnx.filter_state(inner.model, nnx.Param)
     _, model = model_creation_utils.create_nnx_abstract_model(config, inner_mesh)
-    _, tx = train_utils.create_training_optimizer(config, model, inner_mesh)
+    with mock.patch.object(jax, "set_mesh"):  # MaxText's own Muon would set this mesh, which JAX refuses
+        _, tx = train_utils.create_training_optimizer(config, model, inner_mesh)
 
     def run(step: Callable, *args: Any, **options: Any) -> tuple[nnx.State, dict]:
         state, metrics = cj.per_worker(step, mesh, axis=AXIS, donate=False, **options)(*args)
