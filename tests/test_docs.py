@@ -41,6 +41,7 @@ from experiments.finetuning import report
 from experiments.paper import speed
 from experiments.paper.claims import batch_tables, verdict_table, worker_tables
 from experiments.studies import many_workers, slow_links
+from experiments.studies import one_call as one_call_study
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
 from tests.trainer import made_up
@@ -198,17 +199,17 @@ def test_the_readmes_workers_learn_and_agree_only_with_gossip():
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("num_workers", [1, 8, 32])
 @pytest.mark.parametrize("is_simulated", [True, False])
-def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_simulated):
+def test_the_readmes_program_ends_as_its_long_form(num_workers, is_simulated):
     (program,) = blocks(ROOT / "README.md", "python")
     workers = num_workers if is_simulated else f"cj.make_mesh({num_workers}, devices=jax.devices()[:{num_workers}])"
     program = program.replace("workers = 8", f"workers = {workers}").replace("range(300)", "range(20)")
     adamw = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999)"
-    program = re.sub(r"(tx = \S+)\)", r"\1,wire=None)", program)  # only the call has a reference that follows
-    long_form = f"cj.as_optax(cj.with_low_rank_mean(cj.crossover_sgd({adamw}, {num_workers}, overlap=True)))"
+    long_form = f"cj.with_crossover({adamw})"
     exec(program, found := {})
     exec(re.sub(r"tx = \S+", f"tx = {long_form}", program), expected := {})
     assert found["loss"].shape == (num_workers,)
-    jax.tree.map(np.testing.assert_array_equal, found["state"].params, expected["state"].params)
+    # The long form checks for a finite update in another place, so XLA fuses and rounds it otherwise.
+    jax.tree.map(lambda *x: np.testing.assert_allclose(*x, atol=1e-4), found["state"].params, expected["state"].params)
 
 
 @pytest.mark.parametrize("row", [0, 1, 2])
@@ -645,6 +646,10 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
             for arm in ("pure gossip", "exact means")
         ]
         assert with_minus(" | ".join(f"{100 * ratio - 100:+.1f}" for ratio in ratios)) in study
+
+
+def test_the_table_of_the_default_gossip_is_that_of_its_study():
+    assert one_call_study.format_table(one_call_study.read_losses()) in (ROOT / "docs" / "algorithms.md").read_text()
 
 
 def test_the_table_of_the_one_call_is_that_of_its_benchmark():

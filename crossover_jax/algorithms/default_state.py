@@ -40,8 +40,8 @@ def init_state(optimizer_state: PyTree, sent: PyTree, codec: Codec | None, rank:
     """Return the first state. `sent` has the exchanged leaves, and None for the others."""
     weights = jax.tree.map(as_real, sent)
     codes = None if codec is None else jax.tree.map(lambda x: jnp.zeros_like(x, codec.dtype), weights)
-    num_spans = count_spans([x.shape for x in jax.tree.leaves(weights)], rank)
-    shapes = [len(jax.tree.leaves(sent, is_leaf=is_none)), num_spans, (), (), (), UPDATE_PROJECTIONS]
+    num_spans = max(1, count_spans([x.shape for x in jax.tree.leaves(weights)], rank))  # orbax saves no empty array
+    shapes = [max(1, len(jax.tree.leaves(sent, is_leaf=is_none))), num_spans, (), (), (), UPDATE_PROJECTIONS]
     floats, steps = [jnp.zeros(shape, jnp.float32) for shape in shapes], [jnp.zeros((), jnp.int32) for _ in range(2)]
     return GossipState(with_posted_statistics(optimizer_state), codes, *floats, *steps)
 

@@ -64,7 +64,7 @@ def share_adam_state(count: jax.Array, mu: PyTree, nu: PyTree) -> SharedAdamStat
     """Start from these moments, and count all of the second one as signal."""
     shapes = [jnp.shape(x) for x in jax.tree.leaves(nu)]
     size, num_leaves = count_adam_statistics(shapes), len(jax.tree.leaves(nu, is_leaf=is_none))
-    noise, own = jnp.zeros(num_leaves, jnp.float32), jnp.zeros(size + 3 * len(shapes), jnp.float32)
+    noise, own = jnp.zeros(max(1, num_leaves), jnp.float32), jnp.zeros(size + 3 * len(shapes), jnp.float32)
     return SharedAdamState(count, mu, nu, noise, OwnGradient(own), PostedStatistics.zeros(size))
 
 

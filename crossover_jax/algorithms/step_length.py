@@ -45,7 +45,7 @@ def lengthen_steps() -> optax.GradientTransformationExtraArgs:
     """
 
     def init(params: PyTree) -> StepLengthState:
-        num_leaves = len(jax.tree.leaves(params))
+        num_leaves = max(1, len(jax.tree.leaves(params)))  # orbax saves no empty array
         statistics = Statistics.zeros(num_leaves * (STEP_PROJECTIONS + 1) + 1)
         return StepLengthState(jnp.zeros(2 * num_leaves, jnp.float32), statistics)
 

@@ -46,8 +46,8 @@ def sent_in_a_run(params: float, advice: Advice, steps: int, evaluations: int) -
     """Predict the bytes that a worker sends in a whole training run, by purpose.
 
     Each evaluation averages the workers' models. The last one does so in float32, and under gossip the earlier ones
-    send int8 deltas. AllReduce needs no such average. `diloco` needs only the last, and only if it streams or the run
-    ends between two outer steps.
+    send int8 deltas. The default gossip has no reference for those, and first takes a rough mean in int8. AllReduce
+    needs no such average. `diloco` needs only the last, and only if it streams or the run ends between two outer steps.
 
     >>> sent_in_a_run(64, Advice(Exchange("gossip", 4, "int8"), "", 1.0, 65.0, ""), steps=10, evaluations=3)
     {'exchange': 650.0, 'evaluations': 195.0, 'last mean': 384.0}
@@ -57,8 +57,11 @@ def sent_in_a_run(params: float, advice: Advice, steps: int, evaluations: int) -
     steps_left = steps % exchange.every if exchange.stream == 1 else 0
     gossips = exchange.kind in ("gossip", "outer")
     ends_apart = gossips or steps_left > 0 or exchange.stream > 1
+    estimate = BYTES["int8"]
+    if exchange.reference == "following":
+        estimate = BYTES["float32"] if exchange.wire in (None, "float32") else 2 * BYTES["int8"]
     return {
         "exchange": (steps - steps_left) * advice.sent,
-        "evaluations": gossips * (evaluations - 1) * values * BYTES["int8"],
+        "evaluations": gossips * (evaluations - 1) * values * estimate,
         "last mean": ends_apart * values * BYTES["float32"],
     }

@@ -118,3 +118,8 @@ def test_an_optimizer_that_normalizes_one_workers_gradient_is_refused_also_while
 def test_any_other_is_accepted(name):
     state = cj.with_crossover(LINEAR[name]).init(PARAMS)
     assert state.count == 0
+
+
+@pytest.mark.parametrize("name", ["w", "b"])
+def test_a_model_of_only_matrices_or_only_vectors_has_no_empty_array_which_orbax_would_refuse(name):
+    assert all(x.size for x in jax.tree.leaves(jax.eval_shape(cj.crossover_muon(0.1).init, PARAMS[name])))
