@@ -15,7 +15,11 @@ from tests.pages import ROOT, blocks, commands_of_the_readme_s_table
 from tests.released import sources
 
 # The changelog's upgrade steps that a documented program needs: by file, its text and what to write instead.
-UPGRADES = {}
+UPGRADES = {  # the adapter's step is to take today's, which no longer needs these
+    "examples/trainers/maxtext_crossover.py": {
+        "from crossover_jax.migrations.calls import list_lost_leaves, match_stored_leaves\n": ""
+    }
+}
 images = test_docs.images
 
 

@@ -23,7 +23,7 @@ def make_task():
     )
 
 
-def train(folder, learning_rate, momentum):
+def train(folder, learning_rate, momentum, **keys):
     config = trainer.load_config(
         task=f"{__file__}:make_task",
         algorithm="crossover_overlap",
@@ -37,6 +37,7 @@ def train(folder, learning_rate, momentum):
         clip_norm=None,
         schedule={"learning_rate": learning_rate, "warmup": 0.0, "cosine": {"end": 1.0}},
         checkpoint={"every": None},
+        **keys,
     )
     return trainer.train(config, folder)
 
@@ -50,9 +51,16 @@ def test_alternating_updates_that_converge_give_no_warning(tmp_path, capsys):
 
 def test_a_rate_that_only_allreduce_takes_is_warned_of_once_and_fails_the_run(tmp_path, capsys):
     with pytest.raises(trainer.Diverged, match="at the end of the run, the workers oscillate"):
-        train(tmp_path, 3.2, momentum=0.9)  # AllReduce's limit is 3.8
+        train(tmp_path, 3.2, momentum=0.9, mean_rank=0)  # AllReduce's limit is 3.8; pure gossip is not damped
     assert read_rows(tmp_path, 80)[-1]["train/loss"] > POINTS.var(0).sum()  # twice the optimum's
     assert capsys.readouterr().out.count("the workers oscillate") == 1
+
+
+def test_the_default_damps_momentum_at_that_rate(tmp_path):
+    state, _ = train(tmp_path, 3.2, momentum=0.9)
+    np.testing.assert_allclose(state.params["w"].mean(0), POINTS.mean(0), atol=0.2)
+    alone = 3.2 * 1.9 / (0.1 * (3.8 - 3.2)) * POINTS.var(0).mean() / 64  # the variance of a worker without peers
+    assert np.var(state.params["w"], axis=0).mean() < alone
 
 
 def test_plain_sgd_that_has_converged_on_noisy_labels_fails_no_run(tmp_path, capsys):

@@ -340,7 +340,7 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
         ({"num_workers": 16, "link": "10mbit"}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 1}),
         ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.during": False}),
         ({"crossover.local_steps": 2}, True, {"crossover.during": False}),
-        ({"optimizer": "muon"}, True, {"algorithm": "crossover_overlap", RATE: 0.055}),
+        ({"optimizer": "muon"}, True, {"algorithm": "crossover_overlap", RATE: 0.02}),
         ({"optimizer": "muon", "link": "800mbit"}, True, {"allreduce.wire": "bfloat16", RATE: 0.02}),
     ],
 )

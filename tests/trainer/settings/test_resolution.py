@@ -93,7 +93,7 @@ def outcome_of_all_ways(start, key, value):
     assert outcome(lambda: assigned(key, value)) == expected
     assert outcome(assigned_as_dict) == expected
     assert outcome(lambda: load_config("keys.yaml")) == expected
-    assert outcome(lambda: parse_command("--config=config.json", *as_flags({key: value}))) == expected
+    assert outcome(lambda: parse_command("--config=config.json", "--trust_code", *as_flags({key: value}))) == expected
     return expected
 
 
