@@ -52,7 +52,8 @@ PARTS = {
 }
 COMMON_NAMES = {
     "crossover_adamw": "replace `optax.adamw`, and add the default gossip",
-    "with_crossover": "add that gossip to SGD, Muon and their like",
+    "crossover_muon": "replace `optax.contrib.muon`, and add that gossip",
+    "with_crossover": "add that gossip to SGD and its like",
     "crossover_sgd": "Crossover-SGD with every part open, for research",
     "allreduce_sgd": "average gradients exactly, on fast links",
     "diloco": "exchange only every few steps, on slow links",
