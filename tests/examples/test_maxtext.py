@@ -324,13 +324,13 @@ def test_the_loss_is_near_that_of_data_parallelism_and_far_from_that_without_an_
 def test_only_messages_and_metrics_cross_workers_and_no_copy_is_unused(tmp_path):
     found = look_at_step("compiled", tmp_path, "--workers=4", "gradient_accumulation_steps=2", devices=8)
     print(found)
-    assert found["sent"].keys() == {"collective-permute", "all-reduce"}
-    assert 1 <= found["sent"]["collective-permute"] / found["parameters"] < 1.01  # int8
+    assert found["sent"].keys() == {"all-to-all", "all-reduce"}
+    assert 1 <= found["sent"]["all-to-all"] / found["parameters"] < 1.01  # int8
     shapes = [tuple(shape) for shape in found["shapes"]]
     means = default_all_reduce_bytes(shapes, 0, 4, has_adam=True) + 4 * (NORM_PROJECTIONS + 2)
     assert 0 < found["sent"]["all-reduce"] - 1.5 * means < 200  # the metrics
     assert found["sums"] == 1  # clipping has none of its own
-    assert found["primitives"] == ["ppermute", "psum"]  # workers do not agree on the step by a `pmax`
+    assert found["primitives"] == ["all_to_all", "psum"]  # workers do not agree on the step by a `pmax`
     assert found["outside_workers"] == 1  # the step
 
 
