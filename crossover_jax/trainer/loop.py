@@ -13,18 +13,20 @@ import json
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import jax
 
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.checkpoints import Checkpoints, outer_state
+from crossover_jax.trainer.checkpoints import Checkpoints, outer_state, parts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME, Plan
+from crossover_jax.trainer.core.averaging import Model
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
@@ -120,6 +122,7 @@ class Loop:
         self._shown_progress = int(position.progress)
         self.history = History.from_json(start.history)
         self._has_evaluated = False
+        self._mean: Model | None = None  # of this step's evaluation, if a checkpoint would need it
         self._non_finite_keys: set[str] = set()  # metrics that have already caused a warning
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
@@ -145,7 +148,7 @@ class Loop:
             self._checkpoints = None
             if config.checkpoint.every is not None:
                 self._checkpoints = Checkpoints(
-                    run.storage.root, config.checkpoint.keep, start.best, run.options.on_checkpoint
+                    run.storage.root, config.checkpoint.keep, start.best, run.options.on_checkpoint, run.hosts
                 )
                 resources.callback(self._checkpoints.close)
             self._resources = resources.pop_all()
@@ -177,6 +180,12 @@ class Loop:
         ):
             # An island that joins at the very end takes no step, but must save the state that it received.
             self._save(self._previous_position, state)
+        elif self._checkpoints is not None and self._run.hosts is not None and self._previous_position.is_last:
+            # The run was cut to the step that it had reached, or a host has come after its end.
+            step = self._previous_position.step
+            if processes.any_process(not parts.has_mean(self._run.storage.root, step)):
+                state = self._repair_state(self._previous_position, state)
+                self._job.evaluator(step, state, on_mean=partial(self._checkpoints.add_mean, step))
 
     def latest(self, state: TrainState) -> TrainState:
         """Return the state to train on: `state`, or its replacement if `begin` or `after_step` has repaired it."""
@@ -207,6 +216,7 @@ class Loop:
         self._count_bytes(position, has_evaluated=scores is not None)
         self._maybe_log(position, self.latest(state), scores)
         self._maybe_save(position, self.latest(state), scores)
+        self._mean = None
         if position.is_last:
             self._show_progress(position)
         self._previous_position = position
@@ -249,12 +259,16 @@ class Loop:
             if self._is_stopping:
                 raise _Stopping
 
+        def keep_mean(mean: Model) -> None:
+            self._mean = None if self._run.hosts is None else mean
+
         self.window.read()  # check the training metrics first, so that `Diverged` names the earliest bad step
         state = self._repair_state(position, state)
         try:
             with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
-                scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
+                scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last, keep_mean)
         except _Stopping:
+            self._mean = None  # the save must be quick
             return None
         finally:
             self.window.lap("evaluation")
@@ -359,13 +373,17 @@ class Loop:
             self.log.write_pending()
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
+            if self._mean is not None:
+                self._checkpoints.add_mean(position.step, self._mean)
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"project": self._project}
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
             stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())
-            self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
+            self._checkpoints.save(
+                position.step, stored, record | outer_record, score=score, wins_tie=wins_tie, mean=self._mean
+            )
 
     def _describe_interruption(self, position: Position) -> str:
         """Wait for the last save, and return a message that says where the run stopped and where it will resume."""
@@ -379,16 +397,16 @@ class Loop:
         return f"{ended}: the same command goes on from step {last}, that of step {position.step} could not be saved."
 
     def _open_log(self, start: Start, position: Position, rewinds: bool) -> report.Log:
-        """Write the config to the run's folder and open the log of metrics. Only the first process writes."""
+        """Write the config to the run's folder and open the log of metrics. One process per folder writes."""
         config = self._run.config
         storage = self._run.storage
-        if not processes.is_first():
+        if self._run.hosts is None and not processes.is_first():
             return report.Log(None, num_steps=self._job.num_steps)
         with warn_on_write_error(CONFIG):
             rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
             rewrite(storage.local / ORIGINS, origins_text(config, project=self._project))
         wandb = None
-        if self._run.options.wandb is not None:
+        if self._run.options.wandb is not None and processes.is_first():
             names = {"project": self._run.options.wandb, "name": storage.root.name, "notes": title(config)}
             wandb = tracking.Wandb(storage.local, as_json(config), **names)
         return report.Log(
@@ -401,6 +419,7 @@ class Loop:
             wandb=wandb,
             history=self.history.as_json(),
             has_peers=config.num_workers > 1,
+            is_copy=not processes.is_first(),
         )
 
 

@@ -84,7 +84,8 @@ class Log:
 
     Training resumes after `first_step`, and the progress bar starts at `progress` of `num_steps`. With `rewinds`, the
     stored rows up to step `last_row` are loaded into `rows`, and later ones are deleted from the file. Otherwise the
-    file keeps all its rows, and `rows` holds only the new ones.
+    file keeps all its rows, and `rows` holds only the new ones. A log that `is_copy` of the first host's shows
+    nothing, and no run fails for its lost rows.
     """
 
     def __init__(
@@ -99,12 +100,14 @@ class Log:
         wandb: Wandb | None = None,
         history: Row | None = None,
         has_peers: bool = True,
+        is_copy: bool = False,
     ):
         self.rows: list[Row] = []
         self._workdir = workdir
         self._wandb = wandb
         self._unwritten = ""
         self._has_peers = has_peers
+        self._is_copy = is_copy
         self._status: Row = {"began": time.time(), "start": first_step, "step": first_step, "num_steps": num_steps}
         self.set_history(history)
         if workdir is not None:
@@ -117,7 +120,7 @@ class Log:
                 self._events = Events(workdir, last_row)
             except OSError as error:
                 raise Unwritten(f"`workdir` must have room for metrics, got {workdir}: {error.strerror}.") from None
-        self._progress = Progress(progress, num_steps, shown=workdir is not None)
+        self._progress = Progress(progress, num_steps, shown=workdir is not None and not is_copy)
 
     def tick(self, steps: int = 1) -> None:
         """Advance the progress bar by a number of steps."""
@@ -133,7 +136,7 @@ class Log:
         if self._workdir is None:
             return
         self._progress.show(_format_bar_metrics(row))
-        if "eval/mean/loss" in row:
+        if "eval/mean/loss" in row and not self._is_copy:
             self._progress.write(_format_evaluation(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
         # Write to TensorBoard first, so that a crash leaves no row in metrics.jsonl that TensorBoard lacks.
@@ -160,7 +163,8 @@ class Log:
             self.write_pending()
         except OSError as error:
             lost = self._unwritten.count("\n")
-            raise Unwritten(f"the last {lost} rows of {METRICS} could not be written: {error.strerror}.") from None
+            if not self._is_copy:
+                raise Unwritten(f"the last {lost} rows of {METRICS} could not be written: {error.strerror}.") from None
 
     def close(self) -> None:
         self._progress.close()
