@@ -3,7 +3,6 @@
 The processes are forks of one that has imported the trainer, since imports would take most of a short run.
 """
 
-import contextlib
 import ctypes
 import multiprocessing
 import multiprocessing.connection
@@ -53,7 +52,7 @@ FULL_BYTES = 2**15  # the largest file on a full disk: logs fit, and arrays do n
 class Fault(NamedTuple):
     """What happens to one machine, `seconds` after its step `step`, or after its set-up has begun if that is 0."""
 
-    kind: str  # "kill", "kill in save", which first waits for a save to begin, "terminate" or "full disk"
+    kind: str  # "kill", "terminate", "kill in save", which waits for a save, or "full disk", which waits for its end
     step: int
     seconds: float = 0.0
 
@@ -170,9 +169,8 @@ def _strike(fault: Fault) -> None:
     def is_ready() -> bool:
         if fault.step == 0:
             return "Gloo" in pathlib.Path("output").read_text()  # the processes have connected
-        with contextlib.suppress(FileNotFoundError):
-            return fault.kind != "kill in save" or any("-tmp" in name for name in os.listdir(f"{RUN}/checkpoints"))
-        return False
+        saving = [int(name.partition(".")[0]) for name in os.listdir(f"{RUN}/checkpoints") if "-tmp" in name]
+        return {"kill in save": max(saving, default=0) >= fault.step, "full disk": not saving}.get(fault.kind, True)
 
     while not is_ready():
         time.sleep(0.001)

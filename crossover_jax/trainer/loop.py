@@ -13,7 +13,6 @@ import json
 import math
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -27,6 +26,7 @@ from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME, Plan
 from crossover_jax.trainer.core.averaging import Model
+from crossover_jax.trainer.core.early_evaluations import EarlyEvaluations, adds_evaluations, find_first_step
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
@@ -130,6 +130,10 @@ class Loop:
         self._reports_checkpoints = processes.any_process(run.options.on_checkpoint is not None)
         self._traffic = traffic
         self._slow_steps = slow_steps
+        self._early = None
+        if traffic is not None and adds_evaluations(config):
+            first_step = find_first_step(config, job.num_steps, job.steps_per_epoch)
+            self._early = EarlyEvaluations(first_step, config.log_every, has_evaluated=self.history.last is not None)
         self._refusals = RefusalWatch()
         best = self.history.best
         self._instability = InstabilityWatch(
@@ -180,12 +184,6 @@ class Loop:
         ):
             # An island that joins at the very end takes no step, but must save the state that it received.
             self._save(self._previous_position, state)
-        elif self._checkpoints is not None and self._run.hosts is not None and self._previous_position.is_last:
-            # The run was cut to the step that it had reached, or a host has come after its end.
-            step = self._previous_position.step
-            if processes.any_process(not parts.has_mean(self._run.storage.root, step)):
-                state = self._repair_state(self._previous_position, state)
-                self._job.evaluator(step, state, on_mean=partial(self._checkpoints.add_mean, step))
 
     def latest(self, state: TrainState) -> TrainState:
         """Return the state to train on: `state`, or its replacement if `begin` or `after_step` has repaired it."""
@@ -240,7 +238,7 @@ class Loop:
         return self._slow_steps.time_steps(compute, args, self._traffic.exchange[self._previous_position.step : number])
 
     def _show_progress(self, position: Position) -> None:
-        self.log.tick(int(position.progress) - self._shown_progress)
+        self.log.tick(int(position.progress) - self._shown_progress, self.window.peek)
         self._shown_progress = int(position.progress)
 
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
@@ -249,6 +247,9 @@ class Loop:
         now, before = map(self._job.evaluator.round_down_to_sync, (position.progress, self._previous_position.progress))
         if position.is_last or is_due(now, every, before):
             self._is_evaluation_due = True
+        elif self._early is not None and not self._is_evaluation_due:
+            totals = self.window.seconds, self._sent_bytes
+            self._is_evaluation_due = self._early.is_due(int(now), int(before), *totals, state)
         if not self._is_evaluation_due:
             return None
 
@@ -274,6 +275,8 @@ class Loop:
             self.window.lap("evaluation")
         self._is_evaluation_due = False
         self._has_evaluated = True
+        if self._early is not None:
+            self._early.restart()
         return scores
 
     def _repair_state(self, position: Position, state: TrainState) -> TrainState:
@@ -374,7 +377,7 @@ class Loop:
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
             if self._mean is not None:
-                self._checkpoints.add_mean(position.step, self._mean)
+                parts.add_mean(self._run.storage.local, position.step, self._mean)
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"project": self._project}

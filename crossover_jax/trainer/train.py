@@ -22,7 +22,7 @@ from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.checkpoints import continuation, hosts, single_replica
+from crossover_jax.trainer.checkpoints import continuation, hosts, parts, single_replica
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
@@ -184,6 +184,11 @@ def train(
         if is_complete:
             kind = tasks.get_task_kind(run.config)
             continuation.require_no_unused_changes(start, run.storage.root, kind, options.resume.allow)
+            # A run that was cut to the step that it had reached may not have averaged its workers there.
+            if run.hosts is not None and processes.any_process(not parts.has_mean(run.storage.root, start.step)):
+                job.evaluator(
+                    start.step, start.state, on_mean=functools.partial(parts.add_mean, run.storage.local, start.step)
+                )
         if is_complete and (unused := [key for key in start.changed if key not in continuation.LENGTH_KEYS]):
             processes.say(f"note: no step is left for the new {', '.join(unused)}, so the metrics are the old ones")
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []

@@ -201,11 +201,13 @@ def _replace_hosts(root: pathlib.Path, save: _Save, holders: dict[int, int | Non
             f"process {target} has no checkpoint of step {save.step}, so it takes the run's settings and the state of "
             f"process {source}; the run goes on without the workers that it may have had"
         )
+        items = ["record", f"{parts.PART}{holders[source]}"]
         with processes.agreement():
             inbox = folders.make_unfinished(root, save.step) if is_target else root
+            if jax.process_index() == source and load_record(root, save.step).num_steps == save.step:
+                items.append(parts.MEAN)  # the run's result, which the remaining workers would not give again
         with processes.busy_with(f"sending a checkpoint to process {target}"):
-            names = [METRICS, f"{checkpoint}/record", f"{checkpoint}/{parts.PART}{holders[source]}"]
-            send_files(source, target, inbox, names)
+            send_files(source, target, inbox, [METRICS, *(f"{checkpoint}/{item}" for item in items)])
         with processes.agreement():
             if is_target:
                 (inbox / METRICS).replace(root / METRICS)

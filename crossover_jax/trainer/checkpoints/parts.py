@@ -26,7 +26,7 @@ from crossover_jax.trainer.checkpoints.checksums import checksums_of_workers, in
 from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.paths import RunPath, plain_name
 from crossover_jax.trainer.files.record import Best, Record
 from crossover_jax.trainer.processes.transfer import gather_json
 
@@ -78,7 +78,15 @@ def prepare_mean(model: tuple[PyTree, PyTree]) -> Mean:
         return state, reading.describe_leaves(state, processes.fetch(inspect(state)[0]))
 
 
-def write_mean(folder: pathlib.Path, mean: TrainState, leaves: Mapping[str, Any]) -> Callable[[], None]:
+def add_mean(workdir: pathlib.Path, step: int, model: tuple[PyTree, PyTree]) -> None:
+    """Add the averaged model to a saved checkpoint, unless it has one. All processes must call this."""
+    mean = prepare_mean(model)
+    with processes.agreement(), plain_name(workdir) as name:
+        if not has_mean(workdir, step):
+            _write_mean(pathlib.Path(name, folders.FOLDER, str(step)), *mean)()
+
+
+def _write_mean(folder: pathlib.Path, mean: TrainState, leaves: Mapping[str, Any]) -> Callable[[], None]:
     """Begin to add the result of `prepare_mean` to a checkpoint's folder. Return a function that waits for the end."""
     with jax.transfer_guard("allow"):
         wait = write_arrays(folder / MEAN, mean)
@@ -101,7 +109,7 @@ class Writer:
             if leaves := jax.tree.leaves(state):
                 writes.callback(write_arrays(self._folder / f"{PART}{_index_own_part(leaves[0])}", state))
             if mean is not None:
-                writes.callback(write_mean(self._folder, *mean))
+                writes.callback(_write_mean(self._folder, *mean))
             self._writes = writes.pop_all()
 
     def wait_until_finished(self) -> None:
@@ -169,6 +177,7 @@ def restore_newest(workdir: RunPath, like: Callable[[Record], TrainState]) -> tu
     if record is None:
         return None
     assert record.hosts is not None
+    num_parts = len(record.hosts.folders)
     # A kill may have come when only some hosts had added an evaluation to their record.
     best, is_due, history, log = gather_json([record.best, record.evaluation_due, record.history, record.log])[0]
     record = record._replace(best=best and Best(*best), evaluation_due=is_due, history=history, log=log)
@@ -177,7 +186,7 @@ def restore_newest(workdir: RunPath, like: Callable[[Record], TrainState]) -> tu
             like(record)
         return record, None
     held = gather_json(find_part(workdir, record.step))
-    is_same_size = len(held) == len(record.hosts.folders)
+    is_same_size = len(held) == num_parts
     # The process that supplies each part. Hosts that come in another order hand their workers over.
     suppliers = [held.index(i) if is_same_size and i in held and held[i] != i else i for i in range(len(held))]
     origins = [worker for process in suppliers for worker in _workers_of(record, held[process])]

@@ -192,12 +192,6 @@ class Checkpoints:
                 rewrite(pathlib.Path(path), text)
             self._delete_old(self.best)
 
-    def add_mean(self, step: int, mean: Model) -> None:
-        """Add the averaged model to this host's part of the last checkpoint, of `step`."""
-        prepared = parts.prepare_mean(mean)
-        with processes.agreement():
-            parts.write_mean(pathlib.Path(self._plain_workdir, folders.FOLDER, str(step)), *prepared)()
-
     def wait(self) -> bool:
         """Wait until everything is written; returns whether the last save succeeded on all processes."""
         if self._saving is not None:

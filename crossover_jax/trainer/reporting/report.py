@@ -8,6 +8,7 @@ workdir/status.json     the state of the run: the step from which it resumed, th
 import json
 import pathlib
 import time
+from collections.abc import Callable
 
 from etils import epy
 
@@ -122,9 +123,9 @@ class Log:
                 raise Unwritten(f"`workdir` must have room for metrics, got {workdir}: {error.strerror}.") from None
         self._progress = Progress(progress, num_steps, shown=workdir is not None and not is_copy)
 
-    def tick(self, steps: int = 1) -> None:
-        """Advance the progress bar by a number of steps."""
-        self._progress.tick(steps)
+    def tick(self, steps: int = 1, read_current: Callable[[], Row] = dict) -> None:
+        """Advance the progress bar by a number of steps. Whenever it is shown, it gets the current metrics."""
+        self._progress.tick(steps, lambda: _format_bar_metrics(read_current()))
 
     def set_history(self, history: Row | None) -> None:
         """Set the history of evaluations and warnings that the next record writes to status.json."""
