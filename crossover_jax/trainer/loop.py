@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 
 from crossover_jax._base.outer_state import OuterState
+from crossover_jax.algorithms.default import estimate_distance
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import Checkpoints, outer_state, parts
 from crossover_jax.trainer.checkpoints.project import describe_project
@@ -305,6 +306,8 @@ class Loop:
             summary = self.window.close()
             row = self._job.row(position, summary) | self._utilization.row(summary.steps_per_second, state.params)
             row |= self._refusals.row(position.step, state)
+            if self._run.config.num_workers > 1 and (distance := estimate_distance(state.algorithm)) is not None:
+                row["consensus_distance_estimate"] = float(processes.fetch(distance).mean())
             if self._traffic is not None:
                 row |= self._traffic.row(self._sent_bytes)
             if scores is not None:

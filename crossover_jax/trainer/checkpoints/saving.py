@@ -167,6 +167,7 @@ class Checkpoints:
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
         is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL_LEAF_BYTES for leaf in jax.tree.leaves(state))
+        is_copied &= mean is None  # a single worker's mean is its state
         begun = self._thread.submit(
             self._begin, _copy_on_devices(state) if is_copied else state, record, inspected, prepared
         )

@@ -33,6 +33,7 @@ TAGS = {  # TensorBoard and other tools group tags by the part before the first 
     "wire_bytes_per_token": "sent/wire_bytes_per_token",
     "bits_per_byte": "eval/mean/bits_per_byte",
     "consensus_distance": "eval/workers/consensus_distance",
+    "consensus_distance_estimate": "train/consensus_distance_estimate",
     "time": "progress/time",
     "clock": "progress/clock",
     "step_seconds": "progress/step_seconds",
@@ -184,6 +185,8 @@ def _format_bar_metrics(row: Row) -> dict[str, str]:
         shown["tokens/s"] = f"{row['tokens_per_second']:.0f}"
     elif "examples_per_second" in row:
         shown["examples/s"] = f"{row['examples_per_second']:.0f}"
+    if "consensus_distance_estimate" in row:
+        shown["distance"] = f"{row['consensus_distance_estimate']:.3g}"
     if "islands" in row:
         shown["islands"] = str(row["islands"])
     return shown

@@ -63,3 +63,12 @@ def test_step_100_is_evaluated_without_changing_a_bit_and_the_screen_has_the_cur
     assert_same_bits(state, expected)
     (line,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("step 39 of 120"))
     assert f"loss {each_step[38]['train/loss']:.3f}" in line
+
+
+def test_every_row_of_the_default_gossip_estimates_the_distance_that_an_evaluation_measures(tmp_path):
+    keys = {"task": TASK, "num_workers": 4, "simulate": "yes", "steps": 60, "batch_size": 8, "log_every": 5}
+    keys |= {"algorithm": "crossover_overlap", "eval_every": 40 / len(X), "checkpoint.every": None}
+    _, rows = trainer.train(trainer.load_config(**keys, schedule={"decay": "constant"}), tmp_path)
+    assert all("consensus_distance_estimate" in row for row in rows)
+    ratios = [row["consensus_distance_estimate"] / row["consensus_distance"] for row in rows if "eval/mean/loss" in row]
+    assert 0.5 < np.median(ratios) < 2

@@ -12,7 +12,7 @@ from crossover_jax.__main__ import main
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
-from tests.trainer.helpers import read_rows
+from tests.trainer.helpers import assert_same_bits, read_rows
 
 THREE, STEPS = range(3), 24
 # Pure gossip has the same bits in several processes as in one. The only evaluation before the end is at step 12.
@@ -166,6 +166,23 @@ def test_fewer_machines_keep_their_workers_and_one_that_returns_takes_no_step_ba
     finish(machines, [3, 1, 2], [*resized, "--config.schedule.learning_rate=0.1"])  # a new machine after the end
     models = [read_model(machines.workdir(name), trust_code=True)[2].params for name in (3, 0)]
     jax.tree.map(np.testing.assert_array_equal, *models)
+
+
+def test_the_last_machine_goes_on_alone_and_keeps_the_model_of_an_interrupted_evaluation(
+    stopped, tmp_path, monkeypatch
+):
+    def train(machines, **hooks):
+        monkeypatch.chdir(machines.workdir(1).parent)
+        config = trainer.load_config(task="task.py:make_task", **KEYS)
+        return trainer.train(config, "run", devices=jax.devices()[:1], resume=trainer.Resume("overlap"), **hooks)[0]
+
+    undisturbed, machines, steps = stopped(tmp_path / "undisturbed"), stopped(tmp_path / "stopped"), []
+    expected = train(undisturbed)
+    with pytest.raises(trainer.Preempted):
+        train(machines, on_step=lambda step: steps.append(step.number), should_stop=lambda: STEPS in steps)
+    assert checkpoints.load_record(machines.workdir(1), STEPS).evaluation_due
+    assert_same_bits(train(machines), expected)
+    assert_same_bits(read_model(machines.workdir(1))[2].params, expected.params)
 
 
 @pytest.mark.slow

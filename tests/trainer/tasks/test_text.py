@@ -15,9 +15,10 @@ def test_the_example_learns_what_can_be_known_of_packed_documents_and_no_more(tm
     # A document is one of four letters, and a random one of eight that fills the rest of it.
     rng = np.random.default_rng(0)
     texts = [f"{rng.choice(list('ABCD'))}{rng.choice(list('abcdefgh')) * 6}" for _ in range(2000)]
+    (folder := tmp_path / "text").mkdir()
     for name, part in {"train": texts, "test": [f"E{letter * 6}" for letter in "abcdefgh" * 4]}.items():
-        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in part))
-    keys = {"task": f"{EXAMPLE}:make_task", "data": str(tmp_path), "dataset.sequence": 16, "num_workers": 1}
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in part))
+    keys = {"task": f"{EXAMPLE}:make_task", "data": str(folder), "dataset.sequence": 16, "num_workers": 1}
     config = trainer.load_config(
         **keys, steps=80, batch_size=32, schedule={"learning_rate": 0.01}, checkpoint={"every": None}
     )
