@@ -83,8 +83,8 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
 def receive_command(workdir: str) -> bool:
     """Give a new host of a run without a shared folder the run's command. Return whether this process has got it."""
     root = run_path("workdir", workdir)
-    has_command = _read_command(root) is not None
-    if processes.any_process(not is_bucket(root) and not has_command):
+    has_command = is_bucket(root) or _read_command(root) is not None
+    if processes.any_process(not has_command):
         hosts.share_command(pathlib.Path(root), has_command=has_command)
     return not has_command and _read_command(root) is not None
 
