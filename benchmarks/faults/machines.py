@@ -27,6 +27,7 @@ from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.launch.job import free_port
 
 RUN = "run"
+PRELOADED = ("crossover_jax.trainer.reporting.curves", "tensorboardX.event_file_writer", "grain", "flax.nnx")
 # A student learns a teacher's noisy outputs, so the loss has a floor.
 TASK = """
 import jax, jax.numpy as jnp, numpy as np
@@ -55,6 +56,7 @@ class Fault(NamedTuple):
     kind: str  # "kill", "terminate", "kill in save", which waits for a save, or "full disk", which waits for its end
     step: int
     seconds: float = 0.0
+    latest: int = 2  # a machine that is to be killed takes no more than so many further steps
 
 
 class Ending(NamedTuple):
@@ -71,7 +73,7 @@ class Machines:
         self.folder = folder
         self._holders = holders
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload([__name__])
+        self._context.set_forkserver_preload([__name__, *PRELOADED])
 
     def workdir(self, machine: int) -> pathlib.Path:
         return self.folder / f"machine{machine}" / RUN
@@ -146,6 +148,8 @@ def _run_machine(
                 threading.Thread(target=_strike, args=[fault], daemon=True).start()
             else:
                 _strike(fault)
+        if fault is not None and fault.kind.startswith("kill") and step.number >= fault.step + fault.latest:
+            threading.Event().wait()  # for the kill
 
     try:
         train.main(words, on_step=on_step)

@@ -1,7 +1,7 @@
 """Trials of four hosts that share no folder, each in its own network namespace. They need root.
 
     python -m benchmarks.faults.own_folders kills --kills 30     # a killed run ends with the bits of an undisturbed one
-    python -m benchmarks.faults.own_folders losses               # the loss after each host in turn was replaced
+    python -m benchmarks.faults.own_folders losses               # the loss after a host was replaced or left out
     python -m benchmarks.faults.own_folders bytes                # what a save and a replacement send
 
 Further arguments go to `train`.
@@ -27,33 +27,35 @@ from crossover_jax.trainer.files.workdir import all_rows
 
 FOUR = range(4)
 FLAGS = ("--task=task.py:make_task", "--batch_size=48", "--lr=0.01", "--config.model.options.width=256")
-STEPS_PER_KILL, SAVE_EVERY = 12, 4
+STEPS_PER_KILL = 4  # at most
 
 
 def try_kills(folder: pathlib.Path, holders: Sequence[int], flags: list[str], args: argparse.Namespace) -> bool:
     """Kill one run at seeded moments, and compare its checksums and metrics with those of a run in a shared folder."""
-    num_steps, rng = STEPS_PER_KILL * (args.kills + 2), np.random.default_rng(args.seed)
-    flags = [f"--steps={num_steps}", f"--config.checkpoint.every={SAVE_EVERY}", "--config.eval_every=0.2", *flags]
+    num_steps, rng = STEPS_PER_KILL * (args.kills + 1), np.random.default_rng(args.seed)
+    flags = [f"--steps={num_steps}", "--config.eval_every=0.2", "--config.log_every=5", *flags]
     killed, whole = Machines(folder / "killed", holders), folder / "shared"
     _finish(Machines(folder / "whole", holders).train(FOUR, [*flags, f"--workdir={whole}"]))
     is_right = True
     for number in range(args.kills):
         common = _newest_common_step(killed)
         moment = rng.choice(["set-up", "training", "save"], p=[0.2, 0.2, 0.6])
-        step = common + int(rng.integers(1, STEPS_PER_KILL))
+        step = common + int(rng.integers(1, 3))
         fault = {
             "set-up": Fault("kill", 0, rng.uniform(0, 4)),
             "training": Fault("kill", step),
-            "save": Fault("kill in save", step, rng.uniform(0, 0.25)),
+            "save": Fault("kill in save", step, 10 ** rng.uniform(-2.5, 0.5)),
         }[str(moment)]
         victim = int(rng.integers(4))
-        ending = killed.train(FOUR, flags, {victim: fault}, grace=rng.choice([0.0, 1.0]))
+        ending = killed.train(
+            FOUR, [*flags, "--config.checkpoint.every=2"], {victim: fault}, grace=rng.choice([0.0, 2.0])
+        )
         resumed = re.search(r"after step (\d+)", ending.outputs[0])
         is_right &= ending.codes[victim] == -9 and (resumed is None or int(resumed[1]) == common)
         unfinished = sum(any(killed.workdir(i).glob("checkpoints/*-tmp")) for i in FOUR)
         newest = [max(killed.steps(i), default=None) for i in FOUR]
         print(f"{number + 1}: host {victim} in {moment}; newest steps {newest}, {unfinished} unfinished", flush=True)
-    _finish(killed.train(FOUR, flags))
+    _finish(killed.train(FOUR, [*flags, "--config.checkpoint.every=1000"]))
     expected = checkpoints.read_metadata(whole, num_steps)["leaves"]
     for i in FOUR:
         is_right &= checkpoints.read_metadata(killed.workdir(i), num_steps)["leaves"] == expected
@@ -63,12 +65,12 @@ def try_kills(folder: pathlib.Path, holders: Sequence[int], flags: list[str], ar
 
 
 def try_losses(folder: pathlib.Path, holders: Sequence[int], flags: list[str], _: argparse.Namespace) -> bool:
-    """Delete each host's folder in the middle of a run, go on with three hosts too, and compare the final losses."""
-    flags = ["--steps=400", "--config.checkpoint.every=100", *flags]
+    """Delete a host's folder in the middle of a run, go on with a new host or without, and compare the final losses."""
+    flags = ["--steps=120", "--config.checkpoint.every=60", "--config.eval_every=100", *flags]
     stopped = Machines(folder / "stopped", holders)
-    stopped.train(FOUR, flags, {1: Fault("kill", 290)})
+    stopped.train(FOUR, flags, {1: Fault("kill", 119)})
     losses = {}
-    for name, lost in {"undisturbed": None, **{f"host {i} replaced": i for i in FOUR}, "three hosts": 0}.items():
+    for name, lost in {"undisturbed": None, "host 0 replaced": 0, "host 2 replaced": 2, "three hosts": 0}.items():
         machines = Machines(folder / name, holders)
         if lost is not None:
             shutil.copytree(stopped.folder, machines.folder)
@@ -78,7 +80,7 @@ def try_losses(folder: pathlib.Path, holders: Sequence[int], flags: list[str], _
         else:
             ending = machines.train(FOUR, flags)
         _finish(ending)
-        assert lost is None or "after step 200" in ending.outputs[0], ending.outputs[0]
+        assert lost is None or "after step 60" in ending.outputs[0], ending.outputs[0]
         losses[name] = list(all_rows(machines.workdir(1)))[-1]["eval/mean/loss"]
         print(f"{name}: {losses[name]:.5f}, {losses[name] / losses['undisturbed'] - 1:+.2%}", flush=True)
     return all(abs(loss / losses["undisturbed"] - 1) < 0.01 for loss in losses.values())
@@ -86,7 +88,7 @@ def try_losses(folder: pathlib.Path, holders: Sequence[int], flags: list[str], _
 
 def try_bytes(folder: pathlib.Path, holders: Sequence[int], flags: list[str], _: argparse.Namespace) -> bool:
     """Count the bytes on the links of runs that differ only in their saves, or in one empty folder."""
-    width, num_steps = 2**15, 21
+    width, num_steps = 2**15, 11
     flags = [*flags, f"--steps={num_steps}", f"--config.model.options.width={width}"]
 
     def count(machines: Machines, *more: str) -> int:

@@ -517,15 +517,7 @@ def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
     Raises `ValueError` if this job cannot continue from the checkpoint.
     """
     config = run.config
-    start = first_or_restored(
-        run.storage.root,
-        config,
-        job.program,
-        job.workers,
-        job.provenance,
-        resume,
-        has_own_folders=run.hosts is not None,
-    )
+    start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume, run.hosts)
     require_steps_ahead(config, start.step, job.num_steps)
     start = continuation.with_same_update(start, config, job.provenance, resume.allow)
     start = continuation.with_fingerprint(start, config, job.task, run.storage.root, resume.allow)

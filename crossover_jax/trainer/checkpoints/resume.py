@@ -25,7 +25,7 @@ from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, Plan, key_in_ef
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
-from crossover_jax.trainer.files.record import Record
+from crossover_jax.trainer.files.record import Hosts, Record
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
 from crossover_jax.trainer.tasks.variables import by_name
@@ -75,14 +75,13 @@ def first_or_restored(
     workers: Workers,
     provenance: dict[str, Any],
     resume: Resume,
-    *,
-    has_own_folders: bool = False,
+    hosts: Hosts | None = None,
 ) -> Start:
     """Restore the newest undamaged checkpoint, or initialize a new state if there is none. Sets damaged ones aside.
 
     `provenance` holds versions and digests, which are compared with those in the checkpoint. All processes must call
     this. Raises `ValueError` if the checkpoint was made with another config, and if all are damaged. With
-    `has_own_folders`, `hosts.reconcile` has chosen the checkpoint, which is the newest in each process's `workdir`.
+    `hosts`, each process has its own `workdir`, whose newest checkpoint is the one that `hosts.reconcile` has chosen.
     """
     now = as_json(config) | {"data": provenance["data"]}
 
@@ -91,7 +90,7 @@ def first_or_restored(
         return stored_shapes(record, config, program, workers)
 
     pretrained = program.task.pretrained
-    if has_own_folders:
+    if hosts is not None:
         newest, damaged = parts.restore_newest(workdir, restore_target), {}
     else:
         newest, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
