@@ -1,10 +1,8 @@
 """Trials of four hosts that share no folder, each in its own network namespace. They need root.
 
-    python -m benchmarks.faults.own_folders kills --kills 30     # a killed run ends with the bits of an undisturbed one
-    python -m benchmarks.faults.own_folders losses               # the loss after a host was replaced or left out
-    python -m benchmarks.faults.own_folders bytes                # what a save and a replacement send
-
-Further arguments go to `train`.
+python -m benchmarks.faults.own_folders kills --kills 30     # a killed run ends with the bits of an undisturbed one
+python -m benchmarks.faults.own_folders losses               # the loss after a host was replaced or left out
+python -m benchmarks.faults.own_folders bytes                # what a save and a replacement send
 """
 
 import argparse
@@ -130,18 +128,19 @@ def _count_sent_bytes() -> int:
 TRIALS = {"kills": try_kills, "losses": try_losses, "bytes": try_bytes}
 
 
-def main() -> None:
+def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("trial", choices=TRIALS)
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=0)
-    args, flags = parser.parse_known_args()
+    parser.add_argument("--flags", default="", help="further flags of `train`, as one word")
+    args = parser.parse_args(argv)
     try:
         hosts.enter()
     except hosts.Missing as error:
         sys.exit(f"error: {error}")
     with tempfile.TemporaryDirectory() as folder, links.linked(list("abcd"), "1gbit") as network:
-        sys.exit(not TRIALS[args.trial](pathlib.Path(folder), network.holders, [*FLAGS, *flags], args))
+        sys.exit(not TRIALS[args.trial](pathlib.Path(folder), network.holders, [*FLAGS, *args.flags.split()], args))
 
 
 if __name__ == "__main__":
