@@ -330,7 +330,7 @@ def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     shown = capsys.readouterr().out
     exchange = 100 * float(re.search(r"overlap=False.* and (\S+) MB a step", shown)[1])
     total, *parts = re.search(r"sends (\S+) MB: exchange (\S+), evaluations (\S+), last mean (\S+)\.", shown).groups()
-    by_hand = [exchange, 3 * 1.5 * 65 / 64, 1.5 * 4]
+    by_hand = [exchange, 3 * 1.5 * 2 * 65 / 64, 1.5 * 4]  # an evaluation takes a rough mean first, also in int8
     assert [float(size) for size in (total, *parts)] == pytest.approx([sum(by_hand), *by_hand], abs=0.06)
 
 
