@@ -38,7 +38,7 @@ OTHERS = {
 CONTENTS = {
     "Gossip": ["switch", "start", "sharding", "algorithms", "overlap", "topologies", "diloco", "results"],
     "The trainer": ["trainer", "python", "tasks", "images", "text", "export", "reliability"],
-    "Hardware": ["gpus", "cluster", "troubleshooting"],
+    "Hardware": ["gpus", "cluster", "machines", "troubleshooting"],
     "Extensions": ["islands", "other_trainers", "finetune", "sweeps"],
     "Reference": ["concepts", "commands", "config", "api", "spellings", "limits", "examples", "security", "changes"],
     "Studies": [name for name in MEASUREMENTS.values() if name.startswith("experiments")],
@@ -75,6 +75,7 @@ OF_TASKS = {
     "crossover_jax.trainer.export": ("export",),
     "crossover_jax.trainer.exported_model": ("load_model",),
     "crossover_jax.trainer.tasks.language": ("language_task",),
+    "crossover_jax.trainer.tasks.text": ("load_text",),
     "crossover_jax.trainer.task": ("Task", "Variables", "Loss", "Trained"),
     "crossover_jax.trainer.tasks.nnx": ("nnx_task",),
     "crossover_jax.trainer.tasks.images.prediction": ("classify",),

@@ -29,6 +29,11 @@ class Links:
         self._pids = {name: process.pid for name, process in zip(names, processes, strict=True)}
         self._parted: list[tuple[str, str]] = []
 
+    @property
+    def holders(self) -> list[int]:
+        """The ids of the processes that keep the namespaces."""
+        return list(self._pids.values())
+
     def inside(self, name: str) -> list[str]:
         """The prefix for an island's command."""
         return [shutil.which("nsenter") or "nsenter", f"--net=/proc/{self._pids[name]}/ns/net"]

@@ -16,6 +16,7 @@ class Advice(NamedTuple):
     sent: float  # bytes per worker and step
     reason: str
     steps: float = 1.0  # to the same loss, over AllReduce's
+    candidates: tuple["Advice", ...] = ()  # from which it was chosen
 
 
 def format_call(exchange: Exchange, *, has_adam: bool) -> str:

@@ -178,7 +178,7 @@ def recommend(
     allreduces = [_advise(Exchange("allreduce", workers, *form), workload) for form in forms]
     candidates = [*allreduces] if "allreduce" in kinds else []
     if hidden := [each for each in candidates if each.step <= HIDDEN * work]:
-        return hidden[0]
+        return hidden[0]._replace(candidates=tuple(candidates))
 
     if "gossip" in kinds:
         half = default_rank(shapes, workers) // 2
@@ -196,6 +196,7 @@ def recommend(
         candidates.append(_advise(Exchange("outer", workers, "int8", every=every, reference="initial"), workload))
     soonest = min(each.step * each.steps for each in candidates)
     advice = min((each for each in candidates if each.step * each.steps <= TIE * soonest), key=lambda each: each.steps)
+    advice = advice._replace(candidates=tuple(candidates))
     if advice.exchange.kind == "allreduce":
         return advice._replace(reason=f"{advice.reason} What sends less would not reach the same loss sooner.")
     return advice._replace(reason=f"{min(allreduces, key=lambda each: each.step).reason} {advice.reason}")
@@ -208,7 +209,7 @@ def _advise(exchange: Exchange, workload: _Workload) -> Advice:
     for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam):
         step += allreduce_seconds(num_bytes, exchange.num_workers, workload.link)
     sent = count_sent_bytes(exchange, workload.params, shapes, has_adam=has_adam)
-    reason = f"{_describe(exchange)} makes a step {step / workload.work:.3g} times as long as its compute."
+    reason = f"{describe_exchange(exchange)} makes a step {step / workload.work:.3g} times as long as its compute."
     return Advice(
         exchange, format_call(exchange, has_adam=has_adam), step, sent, reason, predict_steps(exchange, shapes)
     )
@@ -230,7 +231,7 @@ def _predict_step(exchange: Exchange, workload: _Workload) -> float:
     return work + gossip_seconds(num_bytes, link, exchange.peers) / exchange.every
 
 
-def _describe(exchange: Exchange) -> str:
+def describe_exchange(exchange: Exchange) -> str:
     """Name an exchange, for the start of a sentence."""
     peers, stream = exchange.peers, exchange.stream
     if exchange.kind == "allreduce":

@@ -31,6 +31,7 @@ _HOMES = {
     "Trained": "task",
     "nnx_task": "tasks.nnx",
     "language_task": "tasks.language",
+    "load_text": "tasks.text",
     "Resume": "checkpoints.resume",
     "Diverged": "core.step",
     "Preempted": "processes",

@@ -51,8 +51,8 @@ from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
 from crossover_jax.trainer.checkpoints import Damaged, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
+from crossover_jax.trainer.checkpoints.costs import chunked_save_args
 from crossover_jax.trainer.checkpoints.model import Restored, open_stored_models, read_at_step, restore  # noqa: F401  # for callers
-from crossover_jax.trainer.checkpoints.saving import chunked_save_args
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.core.worker_sample import draw_sample
 from crossover_jax.trainer.files.buckets import BucketError
@@ -198,6 +198,8 @@ def parse_worker(workers: str | int, record: Record) -> int | None:
             f"`--workers` must be 'mean' for step {record.step}, which was stored as a single replica, got "
             f"{workers}: leave it out."
         )
+    if record.hosts is not None:
+        raise ValueError(f"`--workers` must be 'mean' for a run without a shared folder, got {workers}: leave it out.")
     if int(workers) >= record.num_workers:
         raise ValueError(f"`--workers` must be 'mean' or from 0 to {record.num_workers - 1}, got {workers}.")
     return int(workers)
@@ -247,7 +249,7 @@ def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, reques
     metrics = logged if is_logged_model else {}
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
-    is_single_replica = record.single_replica
+    is_single_replica = record.has_only_mean
     has_other_models = not is_single_replica and (stored.num_workers > 1 or not is_logged_model)
     worker_metrics = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
@@ -473,7 +475,7 @@ def _publish(
 ) -> None:
     """Write the model and its card, by the task's own `export` or as an orbax checkpoint."""
     what = _describe_model(record, request)
-    if record.single_replica and "eval/workers/loss" not in figures.workers:
+    if record.has_only_mean and "eval/workers/loss" not in figures.workers:
         record = record._replace(num_workers=1)  # the card then leaves out the workers' metrics, which are not known
     summary = format_summary(record, what, figures, remarks)
     if task is not None and task.export is not None:

@@ -184,7 +184,8 @@ def run_island(
     own = freeze(config)
     resume = options.resume._replace(allow=[*options.resume.allow, *automatic_layout_keys(own)])
     with Run(own, options) as run:
-        with run.setting_up(workdir, {"--name": settings.name, "--local_batch_size": settings.local_batch_size}):
+        identity = {"--name": settings.name, "--local_batch_size": settings.local_batch_size}
+        with run.setting_up(workdir, identity, needs_one_folder=True):
             announce(devices)
             cluster = survey(devices, is_island=True)
             record = island_joining.last_record(workdir)

@@ -18,13 +18,16 @@ from typing import Any, NamedTuple, Protocol
 import jax
 
 from crossover_jax._base.outer_state import OuterState
+from crossover_jax.algorithms.default import estimate_distance
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.checkpoints import Checkpoints, outer_state
+from crossover_jax.trainer.checkpoints import Checkpoints, outer_state, parts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME, Plan
+from crossover_jax.trainer.core.averaging import Model
+from crossover_jax.trainer.core.early_evaluations import EarlyEvaluations, adds_evaluations, find_first_step
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
@@ -120,6 +123,7 @@ class Loop:
         self._shown_progress = int(position.progress)
         self.history = History.from_json(start.history)
         self._has_evaluated = False
+        self._mean: Model | None = None  # of this step's evaluation, if a checkpoint would need it
         self._non_finite_keys: set[str] = set()  # metrics that have already caused a warning
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
@@ -127,6 +131,10 @@ class Loop:
         self._reports_checkpoints = processes.any_process(run.options.on_checkpoint is not None)
         self._traffic = traffic
         self._slow_steps = slow_steps
+        self._early = None
+        if traffic is not None and adds_evaluations(config):
+            first_step = find_first_step(config, job.num_steps, job.steps_per_epoch)
+            self._early = EarlyEvaluations(first_step, config.log_every, has_evaluated=self.history.last is not None)
         self._refusals = RefusalWatch()
         best = self.history.best
         self._instability = InstabilityWatch(
@@ -145,7 +153,7 @@ class Loop:
             self._checkpoints = None
             if config.checkpoint.every is not None:
                 self._checkpoints = Checkpoints(
-                    run.storage.root, config.checkpoint.keep, start.best, run.options.on_checkpoint
+                    run.storage.root, config.checkpoint.keep, start.best, run.options.on_checkpoint, run.hosts
                 )
                 resources.callback(self._checkpoints.close)
             self._resources = resources.pop_all()
@@ -207,6 +215,7 @@ class Loop:
         self._count_bytes(position, has_evaluated=scores is not None)
         self._maybe_log(position, self.latest(state), scores)
         self._maybe_save(position, self.latest(state), scores)
+        self._mean = None
         if position.is_last:
             self._show_progress(position)
         self._previous_position = position
@@ -230,7 +239,7 @@ class Loop:
         return self._slow_steps.time_steps(compute, args, self._traffic.exchange[self._previous_position.step : number])
 
     def _show_progress(self, position: Position) -> None:
-        self.log.tick(int(position.progress) - self._shown_progress)
+        self.log.tick(int(position.progress) - self._shown_progress, self.window.peek)
         self._shown_progress = int(position.progress)
 
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
@@ -239,6 +248,9 @@ class Loop:
         now, before = map(self._job.evaluator.round_down_to_sync, (position.progress, self._previous_position.progress))
         if position.is_last or is_due(now, every, before):
             self._is_evaluation_due = True
+        elif self._early is not None and not self._is_evaluation_due:
+            totals = self.window.seconds, self._sent_bytes
+            self._is_evaluation_due = self._early.is_due(int(now), int(before), *totals, state)
         if not self._is_evaluation_due:
             return None
 
@@ -249,17 +261,23 @@ class Loop:
             if self._is_stopping:
                 raise _Stopping
 
+        def keep_mean(mean: Model) -> None:
+            self._mean = None if self._run.hosts is None else mean
+
         self.window.read()  # check the training metrics first, so that `Diverged` names the earliest bad step
         state = self._repair_state(position, state)
         try:
             with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
-                scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
+                scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last, keep_mean)
         except _Stopping:
+            self._mean = None  # the save must be quick
             return None
         finally:
             self.window.lap("evaluation")
         self._is_evaluation_due = False
         self._has_evaluated = True
+        if self._early is not None:
+            self._early.restart()
         return scores
 
     def _repair_state(self, position: Position, state: TrainState) -> TrainState:
@@ -288,6 +306,8 @@ class Loop:
             summary = self.window.close()
             row = self._job.row(position, summary) | self._utilization.row(summary.steps_per_second, state.params)
             row |= self._refusals.row(position.step, state)
+            if self._run.config.num_workers > 1 and (distance := estimate_distance(state.algorithm)) is not None:
+                row["consensus_distance_estimate"] = float(processes.fetch(distance).mean())
             if self._traffic is not None:
                 row |= self._traffic.row(self._sent_bytes)
             if scores is not None:
@@ -359,13 +379,17 @@ class Loop:
             self.log.write_pending()
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
+            if self._mean is not None:
+                parts.add_mean(self._run.storage.local, position.step, self._mean)
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"project": self._project}
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
             stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())
-            self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
+            self._checkpoints.save(
+                position.step, stored, record | outer_record, score=score, wins_tie=wins_tie, mean=self._mean
+            )
 
     def _describe_interruption(self, position: Position) -> str:
         """Wait for the last save, and return a message that says where the run stopped and where it will resume."""
@@ -379,16 +403,16 @@ class Loop:
         return f"{ended}: the same command goes on from step {last}, that of step {position.step} could not be saved."
 
     def _open_log(self, start: Start, position: Position, rewinds: bool) -> report.Log:
-        """Write the config to the run's folder and open the log of metrics. Only the first process writes."""
+        """Write the config to the run's folder and open the log of metrics. One process per folder writes."""
         config = self._run.config
         storage = self._run.storage
-        if not processes.is_first():
+        if self._run.hosts is None and not processes.is_first():
             return report.Log(None, num_steps=self._job.num_steps)
         with warn_on_write_error(CONFIG):
             rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
             rewrite(storage.local / ORIGINS, origins_text(config, project=self._project))
         wandb = None
-        if self._run.options.wandb is not None:
+        if self._run.options.wandb is not None and processes.is_first():
             names = {"project": self._run.options.wandb, "name": storage.root.name, "notes": title(config)}
             wandb = tracking.Wandb(storage.local, as_json(config), **names)
         return report.Log(
@@ -401,6 +425,7 @@ class Loop:
             wandb=wandb,
             history=self.history.as_json(),
             has_peers=config.num_workers > 1,
+            is_copy=not processes.is_first(),
         )
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import pathlib
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -12,15 +13,18 @@ from absl import logging
 
 from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, data, processes, tasks
+from crossover_jax.trainer.checkpoints import hosts
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.compilation_cache import add_checksums, turn_off_unless_shared, use_compilation_cache
-from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Hosts
 from crossover_jax.trainer.files.storage import Storage, open_storage
 from crossover_jax.trainer.files.trust import remember_code
+from crossover_jax.trainer.files.workdir import HOST
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hardware.grant import require_granted_accelerators
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
@@ -73,6 +77,7 @@ class Run:
         self.preemption = processes.Preemption(options.should_stop)
         self.setup_seconds = 0.0
         self.slow_steps: SlowStepWatch | None = None  # if `--link` has predicted the time of a step
+        self.hosts: Hosts | None = None  # if each process keeps its checkpoints in its own folder
         self._resources = contextlib.ExitStack()
 
     def __enter__(self) -> "Run":
@@ -100,7 +105,9 @@ class Run:
         self._resources.callback(callback)
 
     @contextlib.contextmanager
-    def setting_up(self, workdir: str | os.PathLike, identity: Mapping[str, Any] | None = None) -> Iterator[None]:
+    def setting_up(
+        self, workdir: str | os.PathLike, identity: Mapping[str, Any] | None = None, *, needs_one_folder: bool = False
+    ) -> Iterator[None]:
         """Open and lock the folder for a block that sets the run up. SIGTERM ends it with `Preempted`.
 
         All processes must agree on config, code, versions and `identity`. That is checked first, so that a mismatch
@@ -113,15 +120,11 @@ class Run:
         with self.preemption.setting_up():
             with processes.agreement() as fields:
                 tasks.require_outside_data(self.config, workdir)
-                fields |= {**run_identity(self.config), **(identity or {})}
+                fields |= {**run_identity(self.config), **(identity or {}), "`workdir` in a bucket": is_bucket(workdir)}
                 self.storage = open_storage(workdir)
                 self.at_end(self.storage.close)
                 processes.log_to(self.storage.local)
-            # Locking may block, so it comes after the comparison, in a second agreement.
-            with processes.agreement():
-                if processes.is_first():
-                    self.storage.lock()
-            self._require_same_checkpoints()
+            self._take_folder(needs_one_folder)
             self.storage.start()
             turn_off_unless_shared()
             try:
@@ -136,6 +139,30 @@ class Run:
             )
         add_checksums(self._cache_folder)
         self.setup_seconds = time.perf_counter() - began
+
+    def reconcile_folders(self) -> None:
+        """Bring the processes' own folders to the checkpoint from which all go on."""
+        self.hosts = hosts.reconcile(self.storage.local, may_resize=self.options.resume.matrix is not None)
+
+    def _take_folder(self, needs_one_folder: bool) -> None:
+        """Find out whether the processes share their folder, and lock it, or else each its own."""
+        root = self.storage.root
+        saves_to_disk = self.config.checkpoint.every is not None and not is_bucket(root)
+        has_own_folders = saves_to_disk and hosts.have_own_folders(pathlib.Path(root))
+        if has_own_folders and needs_one_folder:
+            raise ValueError(
+                f"`workdir` must be one folder that all processes share, but some do not see in {root} what process 0 "
+                "writes there: name a folder that all hosts mount, or one in a bucket."
+            )
+        with processes.agreement():  # locking may block, so it comes after all comparisons
+            if has_own_folders or processes.is_first():
+                self.storage.lock()
+                if saves_to_disk and not has_own_folders:  # left by a start without a shared folder that saved nothing
+                    (self.storage.local / HOST).unlink(missing_ok=True)
+        if has_own_folders:
+            self.reconcile_folders()
+        else:
+            self._require_same_checkpoints()
 
     def _require_same_checkpoints(self) -> None:
         """Raise if the processes see different checkpoints, or if some exist although saving is turned off."""

@@ -22,11 +22,12 @@ from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.checkpoints import continuation, single_replica
+from crossover_jax.trainer.checkpoints import continuation, hosts, parts, single_replica
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
 from crossover_jax.trainer.checkpoints.stored_run import with_comparable_data
+from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
@@ -115,6 +116,7 @@ def train(
     Args:
       config: from `load_config` or a config file. It is not changed: `workdir/config.json` has what was chosen.
       workdir: a folder, or gs://BUCKET/FOLDER. If it has checkpoints, the run resumes from the newest undamaged one.
+        Hosts that do not share the folder each keep their own workers in it, and a new host takes a peer's.
       task: replaces the config's model and data: a `Task`, a function that returns one, or "FILE:FUNCTION".
         The other keys stay; for the defaults of --task, pass the task to `load_config` instead.
       algorithm: replaces the config's: one of ours by its name, "FILE:FUNCTION", or a function that takes the optimizer
@@ -145,6 +147,8 @@ def train(
     with Run(request, options) as run:
         with contextlib.ExitStack() as set_up_scope, run.setting_up(workdir):
             announce(devices)
+            if is_given(request, "num_workers"):  # before any data are read
+                require_savable_workers(run)
             with processes.agreement():
                 saved_steps = checkpoints.steps(run.storage.root)
                 if processes.is_first() and not saved_steps:
@@ -157,6 +161,7 @@ def train(
             settled = settle_config(request, run.storage.root, devices, resume)
             run.config, task, cluster, resume = settled.config, settled.task, settled.cluster, settled.resume
             run.slow_steps = settled.slow_steps
+            require_savable_workers(run)
             with processes.agreement():
                 workers = place_workers(run.config, settled.devices)
             if isinstance(workers, jax.sharding.Mesh | SharedDevices):
@@ -179,6 +184,11 @@ def train(
         if is_complete:
             kind = tasks.get_task_kind(run.config)
             continuation.require_no_unused_changes(start, run.storage.root, kind, options.resume.allow)
+            # A run that was cut to the step that it had reached may not have averaged its workers there.
+            if run.hosts is not None and processes.any_process(not parts.has_mean(run.storage.root, start.step)):
+                job.evaluator(
+                    start.step, start.state, on_mean=functools.partial(parts.add_mean, run.storage.local, start.step)
+                )
         if is_complete and (unused := [key for key in start.changed if key not in continuation.LENGTH_KEYS]):
             processes.say(f"note: no step is left for the new {', '.join(unused)}, so the metrics are the old ones")
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
@@ -204,6 +214,8 @@ def train(
                     raise
                 processes.say(f"WARNING: {error}")
             gc.collect()  # the error's traceback kept the diverged state in memory
+            if run.hosts is not None:  # some hosts may lack the last checkpoint
+                run.reconcile_folders()
             start = starting_point(run, job, resume)
             job.rollbacks += 1
             processes.say(f"rollback {job.rollbacks} to step {start.step}, the data in another order")
@@ -362,8 +374,9 @@ def settle_config(
     request: Plan, root: RunPath | None, devices: Sequence[jax.Device], resume: Resume, *, with_data: bool = True
 ) -> Settled:
     """Choose all automatic settings, and raise `ValueError` if they cannot resume the run in `root`."""
-    with processes.agreement():
+    with processes.agreement() as fields:
         record = None if root is None else checkpoints.load_newest_record(root)
+        fields["the newest checkpoint in `workdir`"] = record and record.step  # a dry run reconciles no folders
         stored = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
         config = restore_plan(request, stored)
     cluster, devices = choose_devices(config, devices)
@@ -378,6 +391,12 @@ def settle_config(
             config = continuation.with_anchor(config, record, task, allowed_by_user)
     suggest_link_flag(config, task, jax.process_count())
     return Settled(config, task, slow_steps, cluster, devices, resume, record)
+
+
+def require_savable_workers(run: Run) -> None:
+    """Raise `ValueError` if the processes share no folder, and cannot each save their own workers."""
+    if run.hosts is not None and run.config.num_workers is not None:
+        hosts.require_whole_workers(run.config.num_workers, is_single_replica=run.config.checkpoint.single_replica)
 
 
 def require_steps_ahead(config: Plan, step: int, num_steps: int) -> None:
@@ -498,7 +517,7 @@ def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
     Raises `ValueError` if this job cannot continue from the checkpoint.
     """
     config = run.config
-    start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume)
+    start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume, run.hosts)
     require_steps_ahead(config, start.step, job.num_steps)
     start = continuation.with_same_update(start, config, job.provenance, resume.allow)
     start = continuation.with_fingerprint(start, config, job.task, run.storage.root, resume.allow)

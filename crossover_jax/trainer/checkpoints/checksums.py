@@ -34,6 +34,12 @@ def _checksum_where_stored(leaf: Any) -> jax.Array:
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
+def checksums_of_workers(part: np.ndarray, first_worker: int) -> np.ndarray:
+    """Return what a leaf's values for some consecutive workers add to those workers' checksums, `[workers, 2]`."""
+    with jax.transfer_guard("allow"):
+        return np.asarray(on_host(_leaf_summary)(part, np.uint32(first_worker)))[:, :2]
+
+
 def per_worker_checksums(leaves: Sequence[jax.Array]) -> jax.Array:
     """Return checksums `[leaves, workers, 2]` that are the same for workers with the same bits."""
     return map_and_stack(_checksum_each_worker, leaves)
@@ -53,7 +59,7 @@ def _totals(summaries: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
 
 
 @jax.jit
-def _leaf_summary(x: jax.Array) -> jax.Array:
+def _leaf_summary(x: jax.Array, first_worker: jax.Array | None = None) -> jax.Array:
     """Return two checksums of each worker's part of a leaf, and whether all its values are finite.
 
     A checksum is the sum modulo 2**32 of every word mixed with its position.
@@ -65,6 +71,8 @@ def _leaf_summary(x: jax.Array) -> jax.Array:
     position, stride = jnp.zeros(words.shape, jnp.uint32), 1
     for d in reversed(range(words.ndim)):
         position += lax.broadcasted_iota(jnp.uint32, words.shape, d) * np.uint32(stride % 2**32)
+        if d == 0 and first_worker is not None:
+            position += first_worker * np.uint32(stride % 2**32)
         stride *= words.shape[d]
     first, second = (_hash_words(words, position, seed) for seed in SEEDS)
     is_finite = jnp.ones_like(words, bool)

@@ -6,6 +6,7 @@ import shutil
 from typing import Any
 
 import jax
+import orbax.checkpoint as ocp
 from tqdm import tqdm
 
 from crossover_jax._base.units import format_bytes
@@ -16,6 +17,7 @@ from crossover_jax.trainer.hardware import memory
 
 PyTree = Any
 GB = 10**9
+CHUNK_BYTES = 2**24  # bytes that are compressed together, and so the least that an export must read at once
 TIMEOUT = 1200  # seconds for any save, as in orbax
 MIN_WRITE_RATE = 20e6  # the lowest total write rate, in bytes per second, that the timeout allows for
 NOTICE_VARIABLE = "CROSSOVER_JAX_NOTICE"  # seconds between SIGTERM and the kill; the launch files set it
@@ -39,6 +41,13 @@ def concurrent_write_gigabytes(state: PyTree) -> int:
 def concurrent_read_gigabytes(state: PyTree) -> int:
     """Return how many gigabytes orbax may read at once. A shard counts with all its chunks, up to its whole leaf."""
     return max(map(memory.num_bytes, jax.tree.leaves(state)), default=0) // GB + 1
+
+
+def chunked_save_args(tree: PyTree) -> PyTree:
+    """Return `SaveArgs` that limit chunks to `CHUNK_BYTES`. By default, a chunk is a device's shard, up to 2 GB."""
+    return jax.tree.map(
+        lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK_BYTES if leaf.nbytes > CHUNK_BYTES else None), tree
+    )
 
 
 def read_grace_period() -> float:

@@ -22,6 +22,7 @@ DAMAGED = "damaged"
 INDEX = "manifest.ocdbt"
 COMMITTED = "commit_success.txt"
 UNFINISHED = re.compile(r"[0-9]+\.(orbax-checkpoint-tmp.*|deleted)")  # on a disk
+POSTPONED = ".ahead"  # marks a step after the one to which hosts without a shared folder went back
 
 
 def steps(workdir: RunPath) -> list[int]:
@@ -68,11 +69,44 @@ def set_aside(workdir: RunPath, damaged: Sequence[int]) -> None:
     """Move damaged checkpoints aside so that new ones can take their names. All processes must call this."""
     if processes.is_first():
         for step in damaged:
-            _set_aside(workdir, step)
+            move_to_damaged(workdir, step)
     processes.barrier()
 
 
-def _set_aside(workdir: RunPath, step: int) -> None:
+def make_unfinished(workdir: pathlib.Path, step: int) -> pathlib.Path:
+    """Make an empty folder that `delete_unfinished` takes for an interrupted save."""
+    path = workdir / FOLDER / f"{step}.orbax-checkpoint-tmp"
+    shutil.rmtree(path, ignore_errors=True)
+    path.mkdir(parents=True)
+    return path
+
+
+def postpone(workdir: pathlib.Path, first_step: int) -> list[int]:
+    """Hide the checkpoints from `first_step` on, which other hosts lack, and return their steps."""
+    later = [step for step in steps(workdir) if step >= first_step]
+    for step in later:
+        target = workdir / FOLDER / f"{step}{POSTPONED}"
+        shutil.rmtree(target, ignore_errors=True)  # an earlier attempt at the same step
+        (workdir / FOLDER / str(step)).rename(target)
+    return later
+
+
+def recall_postponed(workdir: pathlib.Path) -> None:
+    """Undo `postpone`, because the host that lacked those steps may be gone now."""
+    for path in list((workdir / FOLDER).glob(f"*{POSTPONED}")):
+        if not path.with_suffix("").exists():
+            path.rename(path.with_suffix(""))
+
+
+def delete_postponed(workdir: pathlib.Path, last_step: float) -> None:
+    """Delete the postponed checkpoints up to the `last_step` that all hosts have saved."""
+    for path in list((workdir / FOLDER).glob(f"*{POSTPONED}")):
+        if path.stem.isdecimal() and int(path.stem) <= last_step:
+            with contextlib.suppress(OSError):  # it only takes up room
+                _remove_folder(path.rename(path.with_suffix(".deleted")))
+
+
+def move_to_damaged(workdir: RunPath, step: int) -> None:
     """Move one checkpoint into the folder of damaged ones, under a name that is still free."""
     source = workdir / FOLDER / str(step)
     names = itertools.chain([str(step)], (f"{step}.{i}" for i in itertools.count(1)))

@@ -10,7 +10,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
-from crossover_jax.trainer.checkpoints import Damaged, outer_state, single_replica
+from crossover_jax.trainer.checkpoints import Damaged, outer_state, parts, single_replica
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.checkpoints.conversion import start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
@@ -70,8 +70,8 @@ def open_stored_models(workdir: RunPath, record: Record, config: Plan, task: Tas
     The algorithm is built only if its `model` function may be needed to compute the model from the stored parameters.
     """
     require_state(record)
+    record, leaves = _open_leaves(workdir, record)
     num_workers = 1 if record.single_replica else record.num_workers
-    leaves = StoredLeaves(workdir, record)
     if task is None:
         shapes = TrainState(leaves.nested_shapes("params"), leaves.nested_shapes("model_state"), None)
     else:
@@ -99,6 +99,11 @@ def open_stored_models(workdir: RunPath, record: Record, config: Plan, task: Tas
     if not is_built_in and task is not None:
         require_leaves(record, cj.abstract_copies(shapes, num_workers))
     return StoredModels(leaves, num_workers, shapes, algorithm, is_built_in=is_built_in)
+
+
+def _open_leaves(workdir: RunPath, record: Record) -> tuple[Record, StoredLeaves]:
+    """Return a reader of the arrays from which a checkpoint's model comes, and their record."""
+    return (record, StoredLeaves(workdir, record)) if record.hosts is None else parts.open_mean(workdir, record)
 
 
 @changes.scope()
@@ -142,7 +147,7 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
             return read_or_explain(number)
         record = checkpoints.load_record(workdir, number)  # the advice must name a whole checkpoint
         require_state(record)
-        StoredLeaves(workdir, record).verify_model()
+        _open_leaves(workdir, record)[1].verify_model()
         raise ValueError(
             f"`--step` must be given, since the last checkpoint of {workdir}, of step {steps[-1]}, is damaged: "
             f"--step={number} takes the newest whole one."

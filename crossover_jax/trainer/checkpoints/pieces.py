@@ -30,12 +30,12 @@ BLOCK = 2**16  # elements that are worked on at once: they stay in the processor
 class StoredLeaves:
     """The leaves of one checkpoint, by the names in its record. Every method raises `Damaged` and `Unreadable`."""
 
-    def __init__(self, workdir: RunPath, record: Record):
+    def __init__(self, workdir: RunPath, record: Record, item: str = "state"):
         self._described = record.leaves
         self._stored_once = record.stored_once
         self._folder = workdir / FOLDER / str(record.step)
         self._verified: set[str] = set()
-        self._state = self._folder / "state" if is_bucket(workdir) else os.path.abspath(self._folder / "state")
+        self._state = self._folder / item if is_bucket(workdir) else os.path.abspath(self._folder / item)
         with classify_read_errors(self._folder), plain_name(self._state) as state:
             metadata: Any = ocp.PyTreeCheckpointHandler().metadata(epath.Path(state))
         self._driver = "zarr3" if metadata.use_zarr3 else "zarr"
@@ -77,6 +77,14 @@ class StoredLeaves:
             leaf[worker, *box] = piece
         return leaf
 
+    def of_workers(self, name: str, workers: range) -> np.ndarray:
+        """Read a leaf's values for consecutive workers. The caller must compare their checksums."""
+        like = self.shape(name)
+        if not like.size:
+            return np.zeros((len(workers), *like.shape), like.dtype)
+        with classify_read_errors(self._folder, name), plain_name(self._state) as state:
+            return np.asarray(self._open(state, name)[workers.start : workers.stop].read().result(), like.dtype)
+
     def verify_model(self) -> None:
         """Read the parameters and the model's state, only to compare their checksums."""
         for name in self._described:
@@ -95,9 +103,7 @@ class StoredLeaves:
         is_verified = name in self._verified
         sums = np.zeros(2, np.uint32)
         with classify_read_errors(self._folder, name), plain_name(self._state) as state:
-            base = f"{state}/" if is_bucket(state) else {"driver": "file", "path": f"{state}/"}
-            store = {"driver": "ocdbt", "base": base, "path": f"{self._arrays[name]}/"}
-            array: Any = ts.open({"driver": self._driver, "kvstore": store}, read=True).result()
+            array = self._open(state, name)
             chunk_workers, *chunk_shape = array.chunk_layout.read_chunk.shape
             is_once = name in self._stored_once
             groups = boxes(shape[:1], shape[:1] if is_once else [chunk_workers])
@@ -115,6 +121,11 @@ class StoredLeaves:
         if not is_verified and sums.tolist() != self._described[name]["sums"]:
             raise Damaged(f"{name} is not as it was saved")
         self._verified.add(name)
+
+    def _open(self, state: str, name: str) -> Any:
+        base = f"{state}/" if is_bucket(state) else {"driver": "file", "path": f"{state}/"}
+        store = {"driver": "ocdbt", "base": base, "path": f"{self._arrays[name]}/"}
+        return ts.open({"driver": self._driver, "kvstore": store}, read=True).result()
 
 
 def recorded_name(path: str, names: Container[str]) -> str:

@@ -35,6 +35,7 @@ PyTree = Any
 T = TypeVar("T")
 FORMAT = 5  # a change of the leaves needs a migration in `migrations/states.py`
 SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taking it for all workers
+PART_FORMAT = 7  # of one host's workers, which earlier releases would take for a damaged checkpoint
 
 
 def try_newest_first(
@@ -78,9 +79,9 @@ def read_metadata(workdir: RunPath, step: int) -> dict[str, Any]:
         actual, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
     if actual != expected or record["step"] != step:
         raise Damaged("its record is not as it was written")
-    if record["format"] not in range(1, SINGLE_REPLICA_FORMAT + 1):
+    if record["format"] not in range(1, PART_FORMAT + 1):
         raise ValueError(
-            f"the checkpoint of step {step} must have format {SINGLE_REPLICA_FORMAT} or an earlier one, got "
+            f"the checkpoint of step {step} must have format {PART_FORMAT} or an earlier one, got "
             f"{record['format']}, of another version of this code: go on with that one, or name another `workdir`."
         )
     return record
@@ -95,11 +96,13 @@ def restore(workdir: RunPath, record: Record, like: PyTree, first_params: PyTree
 
     Leaves that need a migration are returned as they are stored, in a flat dict: call `verify`, and then `migrate`.
     """
+    if record.hosts is not None:
+        raise ValueError(f"`workdir` must have the state of all workers, got {workdir} with one host's: export it.")
     require_state(record)
     require_leaves(record, like)
     is_current = _describe(like) == _describe_stored(record)
     if not is_current:
-        like = _place_stored_leaves(record, like)
+        like = place_stored_leaves(record, like)
     state = _read_state(workdir, record, like, by_names=not is_current)
     if not record.omitted:
         return state
@@ -109,11 +112,16 @@ def restore(workdir: RunPath, record: Record, like: PyTree, first_params: PyTree
 
 def migrate(record: Record, state: PyTree, like: PyTree) -> PyTree:
     """Convert a restored and verified state to the leaves of `like`. All processes must call this."""
-    if _describe(like) == _describe_stored(record):
-        return state
+    return state if _describe(like) == _describe_stored(record) else build_state(record, state, like)
+
+
+def build_state(record: Record, leaves: dict[str, Any], like: PyTree) -> PyTree:
+    """Arrange a checkpoint's leaves, given by their names, as those of `like`, and migrate them if they differ."""
     names, shapes, treedef = flatten(like)
+    if _describe(like) == _describe_stored(record):
+        return treedef.unflatten(leaves[name] for name in names)
     with jax.transfer_guard("allow"):
-        leaves = _migrate_leaves(record, state, like)
+        leaves = _migrate_leaves(record, leaves, like)
         return treedef.unflatten(_put_like(leaves[name], shape) for name, shape in zip(names, shapes, strict=True))
 
 
@@ -145,6 +153,14 @@ def require_leaves(record: Record, like: PyTree, parts: tuple[str, ...] = ("",))
         )
 
 
+def describe_leaves(state: PyTree, checksums: np.ndarray) -> dict[str, Any]:
+    """Return the `leaves` of a record: each one's shape, dtype and checksums."""
+    arrays = _describe(state).items()
+    return {
+        name: {"array": array, "sums": sums.tolist()} for (name, array), sums in zip(arrays, checksums, strict=True)
+    }
+
+
 def _describe(state: PyTree) -> dict[str, list]:
     """Return the shape and dtype of each leaf, as a record has them."""
     return {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in by_name(state).items()}
@@ -164,7 +180,7 @@ def _migrate_leaves(record: Record, leaves: dict[str, Any], like: PyTree) -> dic
     return migrate_state(leaves, by_name(like), complete_recorded_values(record.config), record.format)
 
 
-def _place_stored_leaves(record: Record, like: PyTree) -> dict[str, Any]:
+def place_stored_leaves(record: Record, like: PyTree) -> dict[str, Any]:
     """Place each stored leaf as `like` does the leaf of its name or its shape, or else on all devices."""
     wanted = by_name(like)
     shardings = {leaf.shape: leaf.sharding for leaf in wanted.values() if isinstance(leaf, jax.ShapeDtypeStruct)}

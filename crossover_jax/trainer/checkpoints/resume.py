@@ -16,7 +16,7 @@ import jax
 import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, single_replica
+from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, parts, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.project import find_shadowed_task
@@ -25,7 +25,7 @@ from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, Plan, key_in_ef
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
-from crossover_jax.trainer.files.record import Record
+from crossover_jax.trainer.files.record import Hosts, Record
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
 from crossover_jax.trainer.tasks.variables import by_name
@@ -75,11 +75,13 @@ def first_or_restored(
     workers: Workers,
     provenance: dict[str, Any],
     resume: Resume,
+    hosts: Hosts | None = None,
 ) -> Start:
     """Restore the newest undamaged checkpoint, or initialize a new state if there is none. Sets damaged ones aside.
 
     `provenance` holds versions and digests, which are compared with those in the checkpoint. All processes must call
-    this. Raises `ValueError` if the checkpoint was made with another config, and if all are damaged.
+    this. Raises `ValueError` if the checkpoint was made with another config, and if all are damaged. With
+    `hosts`, each process has its own `workdir`, whose newest checkpoint is the one that `hosts.reconcile` has chosen.
     """
     now = as_json(config) | {"data": provenance["data"]}
 
@@ -88,7 +90,10 @@ def first_or_restored(
         return stored_shapes(record, config, program, workers)
 
     pretrained = program.task.pretrained
-    newest, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
+    if hosts is not None:
+        newest, damaged = parts.restore_newest(workdir, restore_target), {}
+    else:
+        newest, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
     if newest is None:
         if damaged:
             raise ValueError(
@@ -197,7 +202,10 @@ def _convert_state(
         return start_workers(replica, was, now, program, workers, record.step)
     if was["algorithm"] != now["algorithm"]:
         processes.say(f"resuming {was['algorithm']} as {now['algorithm']}: the workers' whole state carries over.")
-    if old == new:
+    has_other_hosts = record.hosts is not None and len(record.hosts.folders) != jax.process_count()
+    if has_other_hosts:
+        processes.say(f"resuming {was['num_workers']} workers as the {old} whose state these hosts have")
+    if old == new and not (has_other_hosts and resume.matrix == "average"):
         return state
     assert resume.matrix is not None  # otherwise `check_config` has raised
     processes.say(f"resuming {old} workers on {new}: {resume.matrix}")

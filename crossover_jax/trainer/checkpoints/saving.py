@@ -3,9 +3,9 @@
 `Checkpoints.save` computes checksums and hands the state to a writer thread, which runs `_begin` and `_finish`.
 `Checkpoints.wait` collects the outcome on the main thread.
 
-With several processes, a full disk is reported only after minutes. If a bucket becomes unreachable, training goes on
-until the next save, which waits for up to `buckets.PATIENCE`. An outage of over 30 s during a save can lose that
-checkpoint. Buckets were tested only against an emulator.
+In a folder of several processes, a full disk is reported only after minutes. If a bucket becomes unreachable,
+training goes on until the next save, which waits for up to `buckets.PATIENCE`. An outage of over 30 s during a save can
+lose that checkpoint. Buckets were tested only against an emulator.
 """
 
 import contextlib
@@ -24,27 +24,29 @@ import orbax.checkpoint as ocp
 
 from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.checkpoints import costs, folders, omissions, replicas, single_replica
+from crossover_jax.trainer.checkpoints import costs, folders, omissions, parts, replicas, single_replica
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.quiet import silence_orbax
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
+    PART_FORMAT,
     SINGLE_REPLICA_FORMAT,
+    describe_leaves,
     load_newest_record,
     read_metadata,
     record_digest,
 )
+from crossover_jax.trainer.core.averaging import Model
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
-from crossover_jax.trainer.files.record import Best, Record, parse_record
-from crossover_jax.trainer.files.sharing import is_shared
+from crossover_jax.trainer.files.record import Best, Hosts, Record, parse_record
 from crossover_jax.trainer.files.workdir import rewrite
 from crossover_jax.trainer.processes.log import log_traceback
+from crossover_jax.trainer.processes.transfer import gather_json
 
 PyTree = Any
 SMALL_LEAF_BYTES = 2**22  # bytes of a leaf, over all workers
-CHUNK_BYTES = 2**24  # bytes that are compressed together, and so the least that an export must read at once
 # Gives each save's barriers a unique prefix. orbax names them by step, and a step may be saved twice.
 _saves = itertools.count()
 
@@ -63,7 +65,7 @@ class _PendingSave(NamedTuple):
 
 
 class _StartedWrite(NamedTuple):
-    checkpointer: ocp.AsyncCheckpointer
+    checkpointer: ocp.AsyncCheckpointer | parts.Writer
     record: Record
     num_bytes: int
     began: float
@@ -78,7 +80,8 @@ class _FinishedWrite(NamedTuple):
 class Checkpoints:
     """Saves in the background; all processes call every method. Keeps the last `keep` checkpoints and the best one.
 
-    `wait` calls `on_saved` with the step and the folder of each checkpoint that it finds complete.
+    `wait` calls `on_saved` with the step and the folder of each checkpoint that it finds complete. With `hosts`, each
+    process saves its own workers in its own `workdir`, and a checkpoint is complete once all have done so.
     """
 
     def __init__(
@@ -87,10 +90,13 @@ class Checkpoints:
         keep: int,
         best: Best | None = None,
         on_saved: Callable[[int, RunPath], object] | None = None,
+        hosts: Hosts | None = None,
     ):
         silence_orbax()
         self._on_saved = on_saved
         self._workdir = workdir
+        self._hosts = hosts
+        self._owns_folder = hosts is not None or processes.is_first()
         self._keep = keep
         self._saving: _PendingSave | None = None
         self._has_succeeded = True  # whether the last save succeeded
@@ -103,8 +109,8 @@ class Checkpoints:
         self._last_seconds = 0.0
         self.total_seconds = 0.0  # of this process's finished saves
         if not is_bucket(workdir):
-            _make_shared_folder(pathlib.Path(workdir))
-        if processes.is_first():
+            _make_folder(pathlib.Path(workdir) / folders.FOLDER)
+        if self._owns_folder:
             self._delete_unfinished()
         self._thread = ThreadPoolExecutor(1)
         self._names = contextlib.ExitStack()
@@ -128,13 +134,20 @@ class Checkpoints:
         return self.best is None or score > self.best.score or (wins_tie and score == self.best.score)
 
     def save(
-        self, step: int, state: PyTree, record: dict[str, Any], *, score: float | None = None, wins_tie: bool = False
+        self,
+        step: int,
+        state: PyTree,
+        record: dict[str, Any],
+        *,
+        score: float | None = None,
+        wins_tie: bool = False,
+        mean: Model | None = None,
     ) -> None:
         """Begin to save the state after `step`. Waits for the previous save, and returns once the state is copied.
 
         `score` is that of the model, if it was evaluated. If a save fails, the run logs it and continues. If there is
         no other checkpoint, this call, the next one or `wait` raises `NotSaved`. A state that is not finite is not
-        saved; the same calls then raise `Diverged`.
+        saved; the same calls then raise `Diverged`. `mean` is the averaged model, to be saved beside one host's part.
         """
         self.wait()
         best = self._best_with(step, score, wins_tie)
@@ -145,12 +158,19 @@ class Checkpoints:
                 record |= {single_replica.KEY: True, "format": SINGLE_REPLICA_FORMAT}
                 is_shared_weights = record["model"].get("is_shared_weights", False)
                 state = single_replica.make_replica(state, takes_shared_weights=is_shared_weights)
-            record[replicas.KEY] = replicas.find_equal_leaves(state, record.get("config", {}).get("algorithm"))
+            if self._hosts is None:
+                record[replicas.KEY] = replicas.find_equal_leaves(state, record.get("config", {}).get("algorithm"))
+            else:
+                record |= {replicas.KEY: [], "hosts": self._hosts, "format": PART_FORMAT}
+        prepared = None if mean is None else parts.prepare_mean(mean)
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
         is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL_LEAF_BYTES for leaf in jax.tree.leaves(state))
-        begun = self._thread.submit(self._begin, _copy_on_devices(state) if is_copied else state, record, inspected)
+        is_copied &= mean is None  # a single worker's mean is its state
+        begun = self._thread.submit(
+            self._begin, _copy_on_devices(state) if is_copied else state, record, inspected, prepared
+        )
         self._saving = _PendingSave(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
             begun.exception()  # waits for the copy to the host; `wait` reports any error
@@ -162,7 +182,7 @@ class Checkpoints:
         """Update the metadata of the last checkpoint, of `step`, with an evaluation that came after it was saved."""
         self.wait()
         self.best = self._best_with(step, score, wins_tie)
-        if processes.is_first():
+        if self._owns_folder:
             record = read_metadata(self._workdir, step) | changes | {"best": self.best}
             del record["digest"]
             text = json.dumps(record | {"digest": record_digest(record)})
@@ -186,6 +206,9 @@ class Checkpoints:
                 self.last = saving.step
                 self.best = saving.best
                 self._record_finished_save(saving.done.result())
+                if self._hosts is not None:  # only now is it known that all hosts have a newer one
+                    self._thread.submit(self._delete_old, self.best)
+                    self._thread.submit(folders.delete_postponed, pathlib.Path(self._workdir), saving.step)
                 if self._on_saved is not None:
                     self._on_saved(saving.step, self._workdir / folders.FOLDER / str(saving.step))
             else:
@@ -204,6 +227,8 @@ class Checkpoints:
                 f"the run is complete, but its last state could not be saved: make room, and the same command repeats "
                 f"the steps after step {self.last}."
             )
+        if self._hosts is not None:
+            folders.delete_postponed(pathlib.Path(self._workdir), math.inf)
 
     def close(self) -> None:
         """Let a save that is under way end. Does not wait for other processes, which may have failed."""
@@ -225,7 +250,9 @@ class Checkpoints:
             costs.report_save(written.num_bytes, written.seconds, self._notice)
             self._has_reported = True
 
-    def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> _StartedWrite:
+    def _begin(
+        self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...], mean: parts.Mean | None
+    ) -> _StartedWrite:
         """Copy the state to the host, and start writing it with orbax.
 
         Each save has a checkpointer of its own, so that no error outlives it.
@@ -236,12 +263,18 @@ class Checkpoints:
             record["omitted"] = omissions.omitted_leaves(parse_record(record), self._last_record, _count_bytes(state))
             record["digest"] = record_digest(record)
             saved = replicas.deduplicate(omissions.drop_leaves(state, record["omitted"]), record[replicas.KEY])
+            if not parse_record(record).has_state:
+                num_folders = 1 if self._hosts is None else jax.process_count()
+                costs.warn_of_small_disk(self._workdir, _count_bytes(state) // num_folders, self._keep)
+            if self._hosts is not None:
+                writer = parts.Writer(pathlib.Path(self._plain_workdir), record, saved, mean)
+                return _StartedWrite(writer, parse_record(record), _count_bytes(saved), began)
             saved = omissions.replace_empty_leaves(saved)
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
             if parse_record(record).has_state:
-                items["state"] = ocp.args.PyTreeSave(_fetch_small_leaves(saved), save_args=chunked_save_args(saved))
-            else:
-                costs.warn_of_small_disk(self._workdir, _count_bytes(state), self._keep)
+                items["state"] = ocp.args.PyTreeSave(
+                    _fetch_small_leaves(saved), save_args=costs.chunked_save_args(saved)
+                )
             checkpointer = ocp.AsyncCheckpointer(
                 _make_handler(saved),
                 async_options=ocp.options.AsyncOptions(
@@ -265,7 +298,7 @@ class Checkpoints:
         checkpointer.wait_until_finished()
         checkpointer.close()
         seconds = time.monotonic() - began
-        if processes.is_first():
+        if self._hosts is None and processes.is_first():
             if record.has_state and not is_bucket(self._workdir):
                 folders.require_merged(self._workdir, record.step)
             self._delete_old(best)
@@ -300,11 +333,14 @@ class Checkpoints:
 
     def _report_failure(self, step: int, error: BaseException | None) -> None:
         """Clean up after a failed save and warn, or raise `NotSaved` if no earlier state is saved."""
-        if processes.is_first():
+        if self._owns_folder:
             self._delete_unfinished()  # it takes up room
         if error is not None:
             log_traceback(error)
         reason = "another process could not write its part" if error is None else _summarize_error(error)
+        if self._hosts is not None:  # the user must know whose disk it is
+            reasons = enumerate(gather_json(error and reason))
+            reason = "; ".join(f"{each} on process {process}" for process, each in reasons if each)
         if self.last is None or (self._last_record is not None and not self._last_record.has_state):
             advice = "use faster storage" if isinstance(error, TimeoutError) else "make room"
             raise NotSaved(
@@ -325,13 +361,6 @@ def _make_handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
     return ocp.CompositeCheckpointHandler(handler_registry=registry)
 
 
-def chunked_save_args(tree: PyTree) -> PyTree:
-    """Return `SaveArgs` that limit chunks to `CHUNK_BYTES`. By default, a chunk is a device's shard, up to 2 GB."""
-    return jax.tree.map(
-        lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK_BYTES if leaf.nbytes > CHUNK_BYTES else None), tree
-    )
-
-
 def _count_bytes(tree: PyTree) -> int:
     return sum(leaf.nbytes for leaf in jax.tree.leaves(tree))
 
@@ -346,24 +375,11 @@ def _summarize_error(error: BaseException) -> str:
     return first_line.partition(" [")[0].rsplit(": ", 1)[-1]
 
 
-def _make_shared_folder(workdir: pathlib.Path) -> None:
-    """Make the folder of checkpoints. Raises `NotSaved` if that fails, or if the processes do not share `workdir`."""
-    folder = workdir / folders.FOLDER
+def _make_folder(folder: pathlib.Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)  # orbax would do it in a thread, and print pages of errors
-        if jax.process_count() > 1:
-            _require_shared(workdir)
     except OSError as error:
         raise NotSaved(f"{folder} must be a folder that can be written: {error.strerror}.") from None
-
-
-def _require_shared(workdir: pathlib.Path) -> None:
-    """Raise `NotSaved` on all processes if they do not share `workdir`: checkpoints would lack the parts of some."""
-    if not is_shared(workdir):
-        raise NotSaved(
-            f"`workdir` must be one folder that all processes share, but some do not see in {workdir} what process 0 "
-            "writes there: name a folder that all hosts mount, or one in a bucket."
-        )
 
 
 def _fetch_small_leaves(state: PyTree) -> PyTree:
@@ -386,7 +402,7 @@ def _describe_leaves(
     step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: Record | None
 ) -> dict[str, Any]:
     """Return each leaf's shape, dtype and checksum, and each worker's checksum, for the record. Raises `Diverged`."""
-    names, leaves, _ = flatten(state)
+    names, _, _ = flatten(state)
     leaf_checksums, worker_checksums, finite = processes.fetch(inspected)
     if last_record is None:  # a model's state may be infinite from its start, as a mask or a running minimum is
         unbounded = [name for name in itertools.compress(names, ~finite.all(1)) if name.startswith("model_state")]
@@ -399,10 +415,6 @@ def _describe_leaves(
                 f"{name} of worker {bad[0]} is not finite after step {step} ({bad.size} of {workers.size} workers): "
                 "lower `config.schedule.learning_rate`, or look at the data."
             )
-    descriptions = {
-        name: {"array": [list(leaf.shape), str(leaf.dtype)], "sums": sums.tolist()}
-        for name, leaf, sums in zip(names, leaves, leaf_checksums, strict=True)
-    }
-    return {"leaves": descriptions, "workers": worker_checksums.tolist()} | (
+    return {"leaves": describe_leaves(state, leaf_checksums), "workers": worker_checksums.tolist()} | (
         {"unbounded": unbounded} if unbounded else {}
     )

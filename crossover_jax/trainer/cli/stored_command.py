@@ -19,14 +19,14 @@ from ml_collections import ConfigDict
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
 from crossover_jax.migrations.configs import migrate_origins
 from crossover_jax.trainer import checkpoints, processes, tasks, user_code
-from crossover_jax.trainer.checkpoints import project
+from crossover_jax.trainer.checkpoints import hosts, project
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.configs.config import basis, given_values, set_basis, setting
 from crossover_jax.trainer.configs.keys import KEYS
 from crossover_jax.trainer.files import cache
-from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.record import Project
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, require_outside_checkpoints
+from crossover_jax.trainer.files.workdir import CONFIG, HOST, METRICS, ORIGINS, require_outside_checkpoints
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import files
 from crossover_jax.trainer.settings.checks import complete_recorded_values
@@ -78,6 +78,15 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
         words = ", ".join(f"{key}={value}" for key, value in kept.items())
         print(for_terminal(f"note: the run in {workdir} keeps what its first command set: {words}"), file=sys.stderr)
     return loaded
+
+
+def receive_command(workdir: str) -> bool:
+    """Give a new host of a run without a shared folder the run's command. Return whether this process has got it."""
+    root = run_path("workdir", workdir)
+    has_command = is_bucket(root) or _read_command(root) is not None
+    if processes.any_process(not has_command):
+        hosts.share_command(pathlib.Path(root), has_command=has_command)
+    return not has_command and _read_command(root) is not None
 
 
 def require_visible_run(config: ConfigDict, workdir: str) -> None:
@@ -174,6 +183,7 @@ def _read_command(root: RunPath) -> StoredCommand | None:
     # After a fault of a file or of any storage client, loading the command or opening the run reports it.
     with contextlib.suppress(Exception):
         has_checkpoints = (root / FOLDER).exists() and any(path.name.isdigit() for path in (root / FOLDER).iterdir())
+        has_checkpoints |= (root / HOST).exists() and (root / CONFIG).exists()  # on the other hosts
         if has_checkpoints and (root / CONFIG).exists():
             stored = StoredCommand(CONFIG, has_checkpoints)
         elif has_checkpoints and not (root / ORIGINS).exists() and checkpoints.load_newest_record(root):

@@ -17,7 +17,7 @@ from crossover_jax.trainer.checkpoints import NotSaved, project
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.cli.parsing import join_processes, read_command_line
-from crossover_jax.trainer.cli.stored_command import require_visible_run
+from crossover_jax.trainer.cli.stored_command import receive_command, require_visible_run
 from crossover_jax.trainer.configs.config import basis, freeze, set_basis
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files.paths import is_bucket
@@ -64,6 +64,10 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
         workdir = args.workdir
         resume = Resume(args.resume_workers, args.allow_config_change)
         join_processes(args, before_start=partial(prepare_simulation, request))
+        if workdir is not None and not args.dry_run and receive_command(workdir):
+            args, config, config_name = read_command_line(training.TRAIN, words)
+            request = freeze(config)
+            resume = Resume(args.resume_workers, args.allow_config_change)
         if workdir is not None:
             require_visible_run(config, workdir)
         if workdir is not None and (home := basis(config).directory or os.getcwd()) != os.getcwd():

@@ -119,7 +119,12 @@ class Evaluator:
         self.sample: Sample | None = None
 
     def __call__(
-        self, step: int, state: TrainState, between_batches: Callable[[], object] = lambda: None, exact: bool = True
+        self,
+        step: int,
+        state: TrainState,
+        between_batches: Callable[[], object] = lambda: None,
+        exact: bool = True,
+        on_mean: Callable[[Model], object] | None = None,
     ) -> Row:
         """Evaluate `state`, and return the metrics with the keys of `metrics.jsonl`.
 
@@ -128,13 +133,13 @@ class Evaluator:
         `between_batches` is called before each batch, equally often on all processes. It may raise to end the
         evaluation; no thread is left then. Unless `exact`, a run that sends quantized weight deltas takes the mean
         from such deltas too, for a quarter of the bytes, or half in the default gossip, and the workers' own metrics
-        are estimated from `sample`.
+        are estimated from `sample`. `on_mean` is given the averaged model.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
         needs_mean = exact if self.agrees_every is None else step % self.agrees_every
         if needs_mean:
             stages = stages._replace(agreed_average=None)
-        evaluate = partial(evaluate_state, stages, step, state, frozen=self.frozen, scores=self.scores)
+        evaluate = partial(evaluate_state, stages, step, state, frozen=self.frozen, scores=self.scores, on_mean=on_mean)
         if not exact and self.sample is not None:
             with contextlib.suppress(_WeightlessSample):
                 return evaluate(partial(self._batches, between_batches, self.sample)) | {SAMPLE_SIZE: len(self.sample)}
@@ -417,7 +422,13 @@ def _sum_over_batches(
 
 
 def evaluate_state(
-    stages: Stages, step: int, state: TrainState, batches: Batches, frozen: PyTree = None, scores: Scores | None = None
+    stages: Stages,
+    step: int,
+    state: TrainState,
+    batches: Batches,
+    frozen: PyTree = None,
+    scores: Scores | None = None,
+    on_mean: Callable[[Model], object] | None = None,
 ) -> Row:
     """Return the metrics of the averaged model and of the workers' models, and their consensus distance."""
     mean = models = _get_models(stages, state)
@@ -430,6 +441,8 @@ def evaluate_state(
         else:
             mean, distances = stages.rounded_average(models, shared_reference(state))
         squares = processes.fetch(distances).mean(0, dtype=np.float64)
+    if on_mean is not None:
+        on_mean(mean)
     programs = {"of_mean": partial(stages.of_mean, mean, frozen)}
     programs["of_mean_on_sample"] = programs["of_mean"]
     repeats = 1

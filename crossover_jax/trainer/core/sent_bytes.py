@@ -14,6 +14,7 @@ import numpy as np
 from crossover_jax.costs.traced import wire_bytes
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.averaging import SharedWeights, mean_on_worker, shared_reference
+from crossover_jax.trainer.core.early_evaluations import find_first_step
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step
 from crossover_jax.trainer.core.probe import probe_bytes
@@ -55,9 +56,11 @@ class Traffic(NamedTuple):
         return {"end": self.end} if is_last else {"evaluation": self.evaluation}
 
     def of_run(self, config: Plan, steps_per_epoch: float) -> dict[str, int]:
-        """Return the bytes that a whole run sends, as its last logged metrics will have them."""
+        """Return the bytes that a whole run sends, without the evaluations that only the clock asks for."""
         num_steps = len(self.exchange)
-        intervals = np.arange(0, num_steps, self.agrees_every or config.period) // (config.eval_every * steps_per_epoch)
+        steps = np.arange(0, num_steps, self.agrees_every or config.period)
+        intervals = steps // (config.eval_every * steps_per_epoch)
+        intervals += steps >= find_first_step(config, num_steps, steps_per_epoch)
         evaluations = {"evaluation": int(np.count_nonzero(np.diff(intervals))) * self.evaluation, "end": self.end}
         return self.row(self.of_steps(0, num_steps) | evaluations)
 

@@ -16,6 +16,14 @@ class Best(NamedTuple):
     score: float
 
 
+class Hosts(NamedTuple):
+    """The random names that tie a checkpoint to its folders, in a run whose hosts share none."""
+
+    run: str
+    start: str  # tells apart two saves of one step
+    folders: Sequence[str]  # one for each process
+
+
 class ModelFacts(NamedTuple):
     """What a reader must know of the model without the run's data or code. `checkpoints/facts.py` writes it."""
 
@@ -80,6 +88,7 @@ class Record(NamedTuple):
     leaves: Mapping[str, Any] = {}  # by name: shape and dtype as "array", and checksums as "sums"
     workers: Sequence[Sequence[int]] = ()  # the checksums of each
     single_replica: bool = False
+    hosts: Hosts | None = None  # None: one folder has all workers
     stored_once: Sequence[str] = ()
     omitted: Sequence[str] = ()
     unbounded: Sequence[str] = ()  # the leaves of the model's state that were infinite from the start
@@ -88,6 +97,11 @@ class Record(NamedTuple):
     def has_state(self) -> bool:
         """Whether the checkpoint stores any arrays, and not only its record."""
         return len(self.omitted) < len(self.leaves)
+
+    @property
+    def has_only_mean(self) -> bool:
+        """Whether no model but the averaged one can be read from this folder."""
+        return self.single_replica or self.hosts is not None
 
     @property
     def mean_of(self) -> Sequence[str]:
@@ -116,6 +130,7 @@ def parse_record(metadata: Mapping[str, Any]) -> Record:
         island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
         anchor=metadata.get("anchor") and Anchor(*metadata["anchor"]),
         best=metadata.get("best") and Best(*metadata["best"]),
+        hosts=metadata.get("hosts") and Hosts(*metadata["hosts"]),
     )
 
 

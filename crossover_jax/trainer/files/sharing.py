@@ -5,6 +5,7 @@ import os
 import pathlib
 import secrets
 
+import jax
 import numpy as np
 
 from crossover_jax.trainer import processes
@@ -24,3 +25,16 @@ def is_shared(folder: pathlib.Path) -> bool:
         with contextlib.suppress(OSError):
             mark.unlink()
     return not is_missing
+
+
+def is_shared_by_some(folder: pathlib.Path) -> bool:
+    """Test with marker files whether any two processes see the same `folder`. All processes must call this."""
+    marks = [folder / f"shared.{number}" for number in processes.fetch(np.array([secrets.randbits(32)], np.uint32))]
+    own = marks.pop(jax.process_index())
+    with contextlib.suppress(OSError):  # taking the folder's lock reports that
+        own.touch()
+    processes.barrier()
+    is_seen = processes.any_process(any(map(os.path.exists, marks)))
+    with contextlib.suppress(OSError):
+        own.unlink()
+    return is_seen

@@ -41,7 +41,7 @@ class Storage(Protocol):
         """The local folder into which this process writes logs and metrics."""
 
     def lock(self) -> None:
-        """Lock the run's folder and fetch its earlier metrics. Only process 0 calls this. Raises `ValueError`."""
+        """Lock the run's folder and fetch its earlier metrics. One process per folder calls it. Raises `ValueError`."""
 
     def start(self) -> None:
         """Begin to write to `root`, now that the run is known to have the lock."""

@@ -18,6 +18,7 @@ CHECKPOINTS = "checkpoints"
 METRICS = "metrics.jsonl"
 CONFIG = "config.json"
 ORIGINS = "origins.json"
+HOST = "host.json"  # marks a folder as one host's own, in a run without a shared one
 PARTITION = "partition.json"
 STATUS = "status.json"
 FINISHED, DIVERGED = "finished", "diverged"  # values of "outcome" in status.json

@@ -4,6 +4,7 @@ import contextlib
 import os
 import sys
 import time
+from collections.abc import Callable
 from typing import Any
 
 from tqdm import tqdm
@@ -33,15 +34,18 @@ class Progress:
             disable=not (shown and self._is_terminal),
         )
 
-    def tick(self, steps: int) -> None:
-        """Count steps, and report them after the first few seconds and then once a minute."""
+    def tick(self, steps: int, read_values: Callable[[], dict[str, str]] = dict) -> None:
+        """Count steps, and report them with the newest values after the first few seconds and then once a minute."""
         steps = min(steps, self._num_steps - self._step)  # islands together may overshoot the run's length
         if steps <= 0:  # one island's step may not complete a global batch
             return
         self._step += steps
-        self._bar.update(steps)
+        is_redrawn = self._bar.update(steps)
         now = time.perf_counter()
-        if self._shown and now - self._reported_at >= self._interval:
+        is_reported = self._shown and now - self._reported_at >= self._interval
+        if is_redrawn or is_reported:
+            self.show(self._values | read_values())
+        if is_reported:
             rate = (self._step - self._reported_step) / (now - self._reported_at)
             values = "".join(f", {name} {value}" for name, value in self._values.items())
             left = tqdm.format_interval((self._num_steps - self._step) / rate)

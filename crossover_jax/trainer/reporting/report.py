@@ -8,6 +8,7 @@ workdir/status.json     the state of the run: the step from which it resumed, th
 import json
 import pathlib
 import time
+from collections.abc import Callable
 
 from etils import epy
 
@@ -32,6 +33,7 @@ TAGS = {  # TensorBoard and other tools group tags by the part before the first 
     "wire_bytes_per_token": "sent/wire_bytes_per_token",
     "bits_per_byte": "eval/mean/bits_per_byte",
     "consensus_distance": "eval/workers/consensus_distance",
+    "consensus_distance_estimate": "train/consensus_distance_estimate",
     "time": "progress/time",
     "clock": "progress/clock",
     "step_seconds": "progress/step_seconds",
@@ -84,7 +86,8 @@ class Log:
 
     Training resumes after `first_step`, and the progress bar starts at `progress` of `num_steps`. With `rewinds`, the
     stored rows up to step `last_row` are loaded into `rows`, and later ones are deleted from the file. Otherwise the
-    file keeps all its rows, and `rows` holds only the new ones.
+    file keeps all its rows, and `rows` holds only the new ones. A log that `is_copy` of the first host's shows
+    nothing, and no run fails for its lost rows.
     """
 
     def __init__(
@@ -99,12 +102,14 @@ class Log:
         wandb: Wandb | None = None,
         history: Row | None = None,
         has_peers: bool = True,
+        is_copy: bool = False,
     ):
         self.rows: list[Row] = []
         self._workdir = workdir
         self._wandb = wandb
         self._unwritten = ""
         self._has_peers = has_peers
+        self._is_copy = is_copy
         self._status: Row = {"began": time.time(), "start": first_step, "step": first_step, "num_steps": num_steps}
         self.set_history(history)
         if workdir is not None:
@@ -117,11 +122,11 @@ class Log:
                 self._events = Events(workdir, last_row)
             except OSError as error:
                 raise Unwritten(f"`workdir` must have room for metrics, got {workdir}: {error.strerror}.") from None
-        self._progress = Progress(progress, num_steps, shown=workdir is not None)
+        self._progress = Progress(progress, num_steps, shown=workdir is not None and not is_copy)
 
-    def tick(self, steps: int = 1) -> None:
-        """Advance the progress bar by a number of steps."""
-        self._progress.tick(steps)
+    def tick(self, steps: int = 1, read_current: Callable[[], Row] = dict) -> None:
+        """Advance the progress bar by a number of steps. Whenever it is shown, it gets the current metrics."""
+        self._progress.tick(steps, lambda: _format_bar_metrics(read_current()))
 
     def set_history(self, history: Row | None) -> None:
         """Set the history of evaluations and warnings that the next record writes to status.json."""
@@ -133,7 +138,7 @@ class Log:
         if self._workdir is None:
             return
         self._progress.show(_format_bar_metrics(row))
-        if "eval/mean/loss" in row:
+        if "eval/mean/loss" in row and not self._is_copy:
             self._progress.write(_format_evaluation(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
         # Write to TensorBoard first, so that a crash leaves no row in metrics.jsonl that TensorBoard lacks.
@@ -160,7 +165,8 @@ class Log:
             self.write_pending()
         except OSError as error:
             lost = self._unwritten.count("\n")
-            raise Unwritten(f"the last {lost} rows of {METRICS} could not be written: {error.strerror}.") from None
+            if not self._is_copy:
+                raise Unwritten(f"the last {lost} rows of {METRICS} could not be written: {error.strerror}.") from None
 
     def close(self) -> None:
         self._progress.close()
@@ -179,6 +185,8 @@ def _format_bar_metrics(row: Row) -> dict[str, str]:
         shown["tokens/s"] = f"{row['tokens_per_second']:.0f}"
     elif "examples_per_second" in row:
         shown["examples/s"] = f"{row['examples_per_second']:.0f}"
+    if "consensus_distance_estimate" in row:
+        shown["distance"] = f"{row['consensus_distance_estimate']:.3g}"
     if "islands" in row:
         shown["islands"] = str(row["islands"])
     return shown

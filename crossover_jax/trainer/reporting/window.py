@@ -3,6 +3,7 @@
 The metrics stay on the devices until they are needed, so that copying them does not stall training.
 """
 
+import collections
 import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -52,6 +53,7 @@ class Window:
         self._leaves = leaves
         self._last_read = step
         self._unread: list[Metrics] = []
+        self._last_two: collections.deque[Metrics] = collections.deque(maxlen=2)
         self._since = time.perf_counter()
 
     def add(self, metrics: Metrics) -> None:
@@ -60,6 +62,15 @@ class Window:
         # batches.
         jax.block_until_ready(self._unread[-1:])
         self._unread.append(metrics)
+        self._last_two.append(metrics)
+
+    def peek(self) -> dict[str, float]:
+        """Return the metrics of the last finished step, of this process's workers. It waits for no device or peer."""
+        if len(self._last_two) < 2:
+            return {}
+        shards = {name: [shard.data for shard in x.addressable_shards] for name, x in self._last_two[0].items()}
+        local = jax.device_get({name: shards[name] for name in shards if name not in DIVERGENCE_METRICS})
+        return Summary({name: [float(np.mean(x, dtype=np.float64))] for name, x in local.items()}, 0.0).row()
 
     def read(self) -> None:
         """Copy the queued metrics to the host. All processes must call this. Raises `Diverged`."""

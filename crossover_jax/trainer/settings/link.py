@@ -9,10 +9,12 @@ import dataclasses
 import math
 import statistics
 import time
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh
+from tqdm import tqdm
 
 from crossover_jax._base.units import parse_bandwidth
 from crossover_jax.commands.plain_flags import format_flag
@@ -113,6 +115,7 @@ def conclude(found: LinkAdvice, place: int, obstacle: str | None, config: Plan, 
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
         f"{advice.reason} Taking {_format_choice(config, found.timed)}"
     )
+    processes.say(format_candidates(advice.candidates, count_steps(config, task.train_data)))
     if config.algorithm in ("outer", "diloco"):
         gossip = plan.recommend(*found.workload, overlap=overlap, kinds=["gossip"])
         processes.say(_describe_cost_of_outer_steps(config, gossip))
@@ -124,6 +127,18 @@ def conclude(found: LinkAdvice, place: int, obstacle: str | None, config: Plan, 
         processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
     overlaps = advice.exchange.overlap and config.algorithm != "outer" and found.platform != "cpu"
     return SlowStepWatch(config, seconds, link, overlaps=overlaps) if found.has_link else None
+
+
+def format_candidates(candidates: Sequence[plan.Advice], num_steps: int) -> str:
+    """Format each candidate's time to the loss that AllReduce has after `num_steps`, the soonest first."""
+    lines = [f"predicted time to the loss of {num_steps:,} steps of AllReduce:"]
+    for each in sorted(candidates, key=lambda each: each.step * each.steps):
+        steps, name = round(each.steps * num_steps), plan.describe_exchange(each.exchange).rstrip(",")
+        rank = f" of rank {each.exchange.rank}" if each.exchange.kind == "gossip" and each.exchange.rank else ""
+        lines.append(
+            f"{tqdm.format_interval(steps * each.step):>10} = {steps:,} steps of {each.step:.3g} s: {name}{rank}"
+        )
+    return "\n".join(lines)
 
 
 def _make_candidate(
@@ -140,7 +155,8 @@ def _make_candidate(
             keys[every_key] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     if advice.exchange.kind == "diloco":
-        advice = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
+        planned = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
+        advice = planned._replace(candidates=advice.candidates)
         keys = exchange_to_keys(advice.exchange, config)
         if _prefers_muon(config, task):
             keys["optimizer"] = "muon"

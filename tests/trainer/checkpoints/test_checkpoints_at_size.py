@@ -18,7 +18,7 @@ from orbax.checkpoint._src.path import atomicity  # where it makes folders has n
 
 from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.checkpoints import costs, errors, pieces, resume, saving
+from crossover_jax.trainer.checkpoints import costs, errors, pieces, resume
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files import buckets, lease, outputs, storage
@@ -58,7 +58,7 @@ def save(workdir, steps=(1,), state=STATE):
 def saved(tmp_path_factory):
     workdir = tmp_path_factory.mktemp("run")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(saving, "CHUNK_BYTES", 400)
+        patch.setattr(costs, "CHUNK_BYTES", 400)
         save(workdir, (1, 2))
     return workdir
 

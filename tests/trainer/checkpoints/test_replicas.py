@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.algorithms.outer_steps import OuterState
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.checkpoints import omissions, pieces, reading, saving
+from crossover_jax.trainer.checkpoints import costs, omissions, pieces, reading, saving
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
@@ -59,7 +59,7 @@ def saved(workdir, place):
 def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, tmp_path, monkeypatch):
     monkeypatch.setattr(omissions, "LARGE", 0)
     monkeypatch.setattr(saving, "SMALL_LEAF_BYTES", 0)
-    monkeypatch.setattr(saving, "CHUNK_BYTES", 1 << 15)
+    monkeypatch.setattr(costs, "CHUNK_BYTES", 1 << 15)
     record, num_models = saved(tmp_path, place)
     assert record.stored_once == ["algorithm/slow/w", "algorithm/outer/trace"]
     assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed

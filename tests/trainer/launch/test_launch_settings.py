@@ -199,3 +199,10 @@ def test_the_launcher_says_what_it_starts_and_that_accelerators_stay_idle(tmp_pa
     first, warning, _ = capsys.readouterr().out.splitlines()
     assert first == "launch: starting 3 islands of 1 process with 1 virtual CPU device each: 3 devices on 2 cores"
     assert "accelerators stay idle" in warning
+
+
+def test_by_hand_names_no_shared_folder_unless_there_is_one(stub):
+    words, env = started("by_hand.sh", stub, "--model=a/b", "--data=text", SHARED="", WORKDIR="")
+    assert find_flag_value(words, "workdir").startswith("runs/")
+    assert find_flag_value(words, "config.dataset.data_dir") is None
+    assert not env.keys() & {"JAX_COMPILATION_CACHE_DIR", "HF_HOME"}

@@ -247,6 +247,19 @@ def test_outer_steps_name_the_alternative_and_warn_on_non_iid_data(task, partiti
     assert "outer steps" not in said
 
 
+def test_each_candidate_has_its_time_to_the_same_loss(monkeypatch, capsys):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    chosen_for({"link": "10mbit", "steps": 1000})
+    lines = re.findall(r"([\d:]+) = ([\d,]+) steps of ([\d.]+) s: (.*)", capsys.readouterr().out)
+    seconds = [functools.reduce(lambda total, part: 60 * total + int(part), time.split(":"), 0) for time, *_ in lines]
+    assert seconds == sorted(seconds)
+    assert seconds == pytest.approx([int(n.replace(",", "")) * float(step) for _, n, step, _ in lines], rel=0.01)
+    by_name = {name: (n, float(step)) for _, n, step, name in lines}
+    assert any("gossip" in name and int(n.replace(",", "")) > 1000 for name, (n, _) in by_name.items())
+    ring = 2 * 3 / 4 * 32e6 / 10e6  # seconds, for four workers
+    assert by_name["An all-reduce in float32"] == ("1,000", pytest.approx(1 + ring, rel=0.01))
+
+
 @functools.cache
 def make_decoder_task():
     return tasks.make_task(make_request(load_config("lm")))

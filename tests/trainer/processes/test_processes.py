@@ -156,17 +156,6 @@ def test_what_keeps_one_process_from_starting_ends_all(tmp_path, data_dir, clean
     assert "process 1 could not start: " in errors[0]
 
 
-def test_a_workdir_on_each_hosts_own_disk_is_refused_before_the_first_step(tmp_path, data_dir, cleanup):
-    own = {1: [f"--workdir={tmp_path / 'b'}"]}
-    cleanup += start(2, 4, tmp_path / "a", data_dir, "--config.steps=2", own=own)
-    for process in cleanup:
-        _, errors = process.communicate(timeout=120)
-        assert process.returncode == 1
-        assert "`workdir` must be one folder that all processes share" in errors
-    assert not rows_of(tmp_path / "a")
-    assert checkpoints.steps(tmp_path / "a") == []
-
-
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_when_a_process_dies_or_hangs_the_others_end_within_the_heartbeat_timeout(how, tmp_path, data_dir, cleanup):
     cleanup += start(2, 4, tmp_path, data_dir, "--config.steps=1000000", "--heartbeat_timeout=10")

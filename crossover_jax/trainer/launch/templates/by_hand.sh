@@ -1,10 +1,13 @@
 #!/bin/bash
 # For hosts connected only by ssh: one process per host, which drives all its GPUs; one worker per host.
 #
-#   SHARED=/a/shared/folder HOSTS="first second" ./by_hand.sh
+#   HOSTS="first second" WORKDIR=runs/first ./by_hand.sh --model=... --data=...
 #
-# This folder, Python environment and SHARED must have the same paths on all hosts. All hosts must reach the first one
-# at PORT, and each other at the ports that NCCL chooses.
+# This folder, the Python environment and the data must have the same paths on all hosts. All hosts must reach the first
+# one at PORT, and each other at the ports that NCCL chooses.
+#
+# Each host keeps its checkpoints on its own disk. To replace a lost host, put a new one in its place in HOSTS.
+# If SHARED names a bucket, or a folder that all hosts mount, runs, data and caches are kept there instead.
 #
 # Arguments after the command go to `train`.
 # Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
@@ -14,7 +17,7 @@
 #   until WORKDIR=... ./by_hand.sh; do [ $? -eq 75 ] || break; done
 set -euo pipefail
 
-: "${SHARED:?must name a bucket, or a folder that all hosts mount}"
+SHARED="${SHARED:-}"
 : "${HOSTS:?must name the hosts, separated by spaces}"
 PORT="${PORT:-8476}"                                        # any free port of the first host
 GPUS="${GPUS:-8}"                                           # per host
@@ -26,7 +29,7 @@ fi
 REPO="${REPO:-$PWD}"
 PYTHON="${PYTHON:-$REPO/.venv/bin/python}"
 CONFIG="${CONFIG:-}"  # the name of a config, or a file
-WORKDIR="${WORKDIR:-$SHARED/runs/crossover-$(date +%Y%m%d-%H%M%S)}"
+WORKDIR="${WORKDIR:-${SHARED:+$SHARED/}runs/crossover-$(date +%Y%m%d-%H%M%S)}"
 
 read -ra hosts <<< "$HOSTS"
 WORKERS="${WORKERS:-}"                                      # usually one per host: gradients go over NVLink
@@ -39,7 +42,7 @@ config="$CONFIG"
 if [[ " $*" =~ .*\ --config[=\ ]([^ ]+) ]]; then config="${BASH_REMATCH[1]}"; fi
 settings=(--initialization_timeout=600)
 if ! grep -Eqs "$own_keys" "${config%%:*}"; then  # else a config file names them
-  settings+=(--config.dataset.data_dir="$SHARED/data")
+  if [ -n "$SHARED" ]; then settings+=(--config.dataset.data_dir="$SHARED/data"); fi
   if ! [[ "--config=$config $*" =~ $own_flags ]]; then  # a built-in data set
     [[ " $*" == *" --dataset"* ]] || CONFIG="${CONFIG:-fashion_mnist}"
     WORKERS="${WORKERS:-${#hosts[@]}}"
@@ -58,12 +61,12 @@ done
 export XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true${XLA_FLAGS:+ $XLA_FLAGS}"  # the last one counts
 export CROSSOVER_JAX_WATCHDOG="${CROSSOVER_JAX_WATCHDOG:-7200}"  # seconds until XLA aborts a hang; 0: never
 # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
-export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"
+if [ -n "$SHARED" ]; then export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"; fi
 export JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS="${JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS:-0}"
 export CROSSOVER_JAX_GPUS="$GPUS"  # the trainer stops if a host has GPUs and JAX finds none
 # Models of the Hub are downloaded once for all hosts, unless you have a cache of them. A login stays where it is.
 hf_home="${XDG_CACHE_HOME:-${HOME:-}/.cache}/huggingface"
-if [[ -z "${HF_HOME:-}" && ! -d "$hf_home/hub" && "$SHARED" != *://* ]]; then
+if [[ -n "$SHARED" && -z "${HF_HOME:-}" && ! -d "$hf_home/hub" && "$SHARED" != *://* ]]; then
   export HF_HOME="$SHARED/huggingface" HF_TOKEN_PATH="${HF_TOKEN_PATH:-$hf_home/token}"
 fi
 if [ -n "${HF_TOKEN:-}" ]; then  # as a file, because all users of a host can read a command line
