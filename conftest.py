@@ -140,7 +140,7 @@ def pytest_collection_modifyitems(items):
     def rank(item):
         if item.path in with_tools:
             return 0
-        if item.path.is_relative_to(ROOT / "tests" / "trainer"):
+        if any(item.path.is_relative_to(ROOT / "tests" / folder) for folder in ("trainer", "islands/trainer")):
             return 1
         if item.path.is_relative_to(ROOT / "tests"):
             return 2

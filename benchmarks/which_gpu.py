@@ -11,6 +11,7 @@ import contextlib
 import csv
 import json
 import pathlib
+import pkgutil
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -101,10 +102,11 @@ def config_of(case: Case, folder: pathlib.Path) -> ml_collections.ConfigDict:
 def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:
     """A row of the table; sizes in GiB, and empty where the state alone is too large."""
     config = config_of(case, folder)
+    examine = pkgutil.resolve_name("crossover_jax.islands.trainer.preflight:preflight") if case.island else preflight
     config.model.options.remat = True  # the table has the least that a run needs
     try:
         with contextlib.redirect_stdout(None):
-            findings = preflight(config, gpu_devices(case.topology), island=case.island)
+            findings = examine(config, gpu_devices(case.topology))
     except DoesNotFit as error:
         findings = error.findings
     jax.clear_caches()

@@ -1,6 +1,7 @@
 """The command `crossover-jax`, also `python -m crossover_jax`: finds the chosen command and runs it.
 
 This is the only module of the library that imports the trainer, and it imports the chosen command's module alone.
+Extensions add commands, or replace the core's by ones that take more flags.
 """
 
 import argparse
@@ -10,6 +11,7 @@ import faulthandler
 import gc
 import importlib
 import os
+import pkgutil
 import signal
 import sys
 import threading
@@ -19,11 +21,12 @@ from types import ModuleType
 from typing import NoReturn
 
 from crossover_jax import __version__
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands import describe, inspection, plan, sweep, tools, training
-from crossover_jax.commands.declaration import Command
+from crossover_jax.commands.declaration import Command, Entry
 from crossover_jax.commands.exits import PREEMPTED, ExitAtOnce, exit_at_once
 from crossover_jax.commands.extra import require_trainer
-from crossover_jax.commands.parser import exit_after_help, parse, refuse
+from crossover_jax.commands.parser import exit_after_help, parse, print_answer, refuse, report_error
 from crossover_jax.commands.screens import PROGRAM, overview
 
 EXIT_GRACE_SECONDS = 10  # that a failed process has to end by itself
@@ -40,15 +43,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     if words[0] == "--version":
         print(f"{PROGRAM} {__version__}")
         return 0
-    if words[:2] == ["islands", "keys"]:  # else `keys` would be a roster
-        words[:2] = ["islands keys"]
+    if len(words) > 1 and any(command.name == " ".join(words[:2]) for command in COMMANDS):  # a name of two words
+        words[:2] = [" ".join(words[:2])]
     command = _find_command(words[0])
     exit_after_help(command, words[1:])
     try:
-        if command in TRAINER_COMMANDS and not (command is tools.LAUNCH and tools.has_command(words)):
+        if _needs_trainer(command, words[1:]):
             require_trainer(command.name)
     except ValueError as error:
-        return _report_error(error)
+        return report_error(error)
     return COMMANDS[command](command, words[1:])
 
 
@@ -57,7 +60,8 @@ def run() -> NoReturn:
     gc.set_threshold(50_000, 10, 10)  # imports and traces make a million objects, of which few are garbage
     with contextlib.suppress(RuntimeError):  # stderr is closed
         faulthandler.enable()  # a crash in native code shows where Python was
-    if sys.argv[1:2] in (["train"], ["island"]):  # until the run takes the signal over, there is nothing to save
+    if sys.argv[1:2] in ([command.name] for command in COMMANDS if command.is_resumable):
+        # Until the run takes the signal over, there is nothing to save.
         signal.signal(signal.SIGTERM, lambda *_: exit_at_once(PREEMPTED))
     try:
         sys.exit(main())
@@ -83,15 +87,9 @@ def _find_command(name: str) -> Command:
     return found
 
 
-def _report_error(error: Exception) -> int:
-    """Print an error to stderr and return the exit code 2."""
-    print(error, file=sys.stderr)
-    return 2
-
-
-def _import_command(module: str) -> ModuleType:
-    """Import a command's module on demand, so that `train` does not import the islands."""
-    return importlib.import_module(f"crossover_jax.commands.{module}")
+def _needs_trainer(command: Command, words: Sequence[str]) -> bool:
+    """Return whether a command with these words needs the extra `trainer`."""
+    return ENTRIES[command.name].needs_trainer(words) if command.name in ENTRIES else command in _WITH_TRAINER
 
 
 def _import_trainer(module: str) -> ModuleType:
@@ -99,20 +97,15 @@ def _import_trainer(module: str) -> ModuleType:
     return importlib.import_module(f"crossover_jax.trainer.{module}")
 
 
-def _print_answer(answer: Callable[[argparse.Namespace], str], command: Command, words: list[str]) -> int:
-    """Parse a command's flags, call `answer` with them, and print the text that it returns."""
-    args = parse(command, words)
-    try:
-        print(answer(args))
-    except (ValueError, OSError) as error:
-        return _report_error(error)
-    return 0
-
-
 def _run_main(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that parses its words itself, and has its own exit codes."""
     del command
     return _import_trainer(module).main(words) or 0
+
+
+def _run_entry(command: Command, words: list[str]) -> int:
+    """Run a command of an extension."""
+    return pkgutil.resolve_name(ENTRIES[command.name].main)(words) or 0
 
 
 def _train(command: Command, words: list[str]) -> int:
@@ -126,18 +119,19 @@ def _generate(command: Command, words: list[str]) -> int:
     try:
         _import_trainer("huggingface.hub").require_extra()
     except ValueError as error:
-        return _report_error(error)
+        return report_error(error)
     return _run_main("generate", command, words)
 
 
 def _doctor(command: Command, words: list[str]) -> int:
     """Run the command `doctor`, and return its exit code."""
+    checks = {title: pkgutil.resolve_name(name) for each in INSTALLED for title, name in each.checks.items()}
     try:
-        return _import_command("doctor").run(
-            parse(command, words), lambda folder: _import_trainer("resume_check").check(folder)
+        return importlib.import_module("crossover_jax.commands.doctor").run(
+            parse(command, words), lambda folder: _import_trainer("resume_check").check(folder), checks
         )
     except (ValueError, OSError) as error:
-        return _report_error(error)
+        return report_error(error)
 
 
 def _report(args: argparse.Namespace) -> str:
@@ -150,30 +144,26 @@ def _write_launch_files(args: argparse.Namespace) -> str:
     return "\n".join(map(str, written))
 
 
-COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
+Runner = Callable[[Command, list[str]], int]
+_OF_CORE: dict[Command, Runner] = {
     training.TRAIN: _train,
     sweep.COMMAND: partial(_run_main, "cli.sweep"),
-    training.ISLAND: partial(_run_main, "cli.island"),
     inspection.COMMAND: partial(_run_main, "cli.inspection"),
     tools.LAUNCH: partial(_run_main, "launch.local"),
-    tools.LAUNCH_FILES: partial(_print_answer, _write_launch_files),
-    tools.REPORT: partial(_print_answer, _report),
+    tools.LAUNCH_FILES: partial(print_answer, _write_launch_files),
+    tools.REPORT: partial(print_answer, _report),
     tools.EVAL: partial(_run_main, "evaluation"),
     tools.EXPORT: partial(_run_main, "export"),
     tools.GENERATE: _generate,
     tools.PREPARE: partial(_run_main, "data.prepare"),
     training.PREFLIGHT: partial(_run_main, "preflight"),
-    plan.COMMAND: partial(_print_answer, plan.run),
-    describe.COMMAND: partial(_print_answer, describe.run),
+    plan.COMMAND: partial(print_answer, plan.run),
+    describe.COMMAND: partial(print_answer, describe.run),
     tools.DOCTOR: _doctor,
-    tools.ISLANDS: partial(_print_answer, lambda args: _import_command("islands").run_view(args)),
-    tools.ISLAND_KEYS: partial(_print_answer, lambda args: _import_command("islands").run_keys(args)),
 }
-# The commands that need the extra `trainer`.
-TRAINER_COMMANDS = (
+_WITH_TRAINER = (
     training.TRAIN,
     sweep.COMMAND,
-    training.ISLAND,
     training.PREFLIGHT,
     inspection.COMMAND,
     tools.LAUNCH,
@@ -183,6 +173,13 @@ TRAINER_COMMANDS = (
     tools.GENERATE,
     tools.PREPARE,
 )
+ENTRIES: dict[str, Entry] = {
+    entry.command.name: entry for each in INSTALLED for entry in each.read(each.commands).ENTRIES
+}
+_BY_NAME = {command.name: (command, runner) for command, runner in _OF_CORE.items()}
+_BY_NAME |= {name: (entry.command, _run_entry) for name, entry in ENTRIES.items()}
+COMMANDS: dict[Command, Runner] = dict(_BY_NAME.values())
+TRAINER_COMMANDS = tuple(command for command in COMMANDS if _needs_trainer(command, []))
 
 if __name__ == "__main__":
     run()

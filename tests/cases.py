@@ -2,6 +2,8 @@
 
 import collections
 import itertools
+import pathlib
+import re
 
 import pytest
 
@@ -58,3 +60,9 @@ def find_set_cover(sets):
         uses.update(sets[best])
         missing -= sets[best]
     return chosen
+
+
+def where_installed(cases):
+    """Return the cases, but without those that are named after islands if that extension's folder is missing."""
+    has_islands = (pathlib.Path(__file__).parents[1] / "crossover_jax" / "islands" / "__init__.py").exists()
+    return [case for case in cases if has_islands or not re.search("island|spot.sh", str(case))]

@@ -4,10 +4,11 @@ import ast
 import functools
 import pathlib
 import re
-import subprocess
 import sys
 
 import pytest
+
+from crossover_jax._base.extensions import INSTALLED
 
 ROOT = pathlib.Path(__file__).parents[1]
 ALLOWED = {  # which other folders each folder of the library may import
@@ -19,8 +20,8 @@ ALLOWED = {  # which other folders each folder of the library may import
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs", "migrations"},
-    "migrations": set(),
-    "islands": {"_base", "topology", "exchange", "algorithms", "migrations"},
+    "migrations": {"_base"},
+    "islands": {"_base", "topology", "exchange", "algorithms", "migrations"},  # its library
     "commands": {
         "__version__",
         "_base",
@@ -30,9 +31,8 @@ ALLOWED = {  # which other folders each folder of the library may import
         "costs",
         "workers",
         "algorithms",
-        "islands",
     },
-    "__main__": {"__version__", "commands"},  # and by name the one module of the trainer that was chosen
+    "__main__": {"__version__", "_base", "commands"},  # and by name the one module of the trainer that was chosen
 }
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
 EXTRAS = {
@@ -57,7 +57,24 @@ def part_of(path):
     return path.relative_to(ROOT / "crossover_jax").parts[0].removesuffix(".py")
 
 
-SOURCES = [p for p in sorted((ROOT / "crossover_jax").rglob("*.py")) if part_of(p) not in ("__init__", "trainer")]
+PACKAGE = ROOT / "crossover_jax"
+ISLANDS = PACKAGE / "islands"
+TABLE = PACKAGE / "_base" / "extensions.py"
+ABOVE_LIBRARY = {  # the other folders of the islands, and what they may import besides their library and its layers
+    "commands": {"commands", "islands.commands"},
+    "launch": {"backends", "commands", "trainer", "islands.commands", "islands.launch"},
+    "trainer": {"commands", "trainer", "costs", "workers", "islands.commands", "islands.trainer"},
+}
+FILES = sorted(PACKAGE.rglob("*.py"))
+
+
+def upper_folder(path):
+    """The folder of the islands above their library that a file is in, or None."""
+    return next((name for name in ABOVE_LIBRARY if path.is_relative_to(ISLANDS / name)), None)
+
+
+SOURCES = [p for p in FILES if part_of(p) not in ("__init__", "trainer") and not upper_folder(p)]
+WITHOUT_EXTRAS = [*SOURCES, *(p for p in FILES if upper_folder(p) == "commands")]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
@@ -84,9 +101,7 @@ def test_a_folder_says_what_it_may_import(folder):
 
 
 def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():
-    import sys
-
-    for path in SOURCES:
+    for path in WITHOUT_EXTRAS:
         allowed = LIBRARIES | {"crossover_jax"} | set(sys.stdlib_module_names)
         found = {name.split(".")[0] for name in imports(path)}
         assert found <= allowed | EXTRAS.get(path.name, set()), path
@@ -117,7 +132,7 @@ def test_only_one_layer_imports_the_internals_of_jax():
 
 
 def test_private_names_of_jax_and_versions_are_in_no_room_but_axes():
-    for path in SOURCES:
+    for path in WITHOUT_EXTRAS:
         text = path.read_text()
         assert path.name == "cudnn.py" or "jax._src" not in text, path
         assert "BatchTracer" not in text, path
@@ -169,7 +184,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"reporting"},
     {"hooks", "run"},
     {"loop"},
-    {"islands"},
     {
         "planning",
         "sweep",
@@ -178,7 +192,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {
         "train",
         "dry_run",
-        "island",
         "evaluation",
         "export",
         "exported_model",
@@ -230,7 +243,9 @@ def test_settings_are_chosen_in_one_folder():
     names = ("put", "with_settings", "with_values", "with_suggestions", "with_choices_of")
     writers = {f"crossover_jax.trainer.configs.config.{name}" for name in names}
     writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
-    assert {module for module in writing if not module.startswith("crossover_jax.trainer.settings.")} == {
+    choosing = ("trainer.settings.", "islands.trainer.fitted", "islands.trainer.planning.")
+    choosing = tuple(f"crossover_jax.{name}" for name in choosing)
+    assert {module for module in writing if not module.startswith(choosing)} == {
         "crossover_jax.trainer.configs.default",
         "crossover_jax.trainer.planning.advice",  # estimates other configs, for a run that is refused
     }
@@ -240,7 +255,9 @@ def test_no_later_function_writes_to_the_config_that_it_is_given():
     write = re.compile(r"^ *(\w+\.)?(?<!jax\.)config((\.\w+|\[.*?\])+ [-+*|]?= |[.\w]*\.update\w*\()", re.MULTILINE)
     for module, path in PATHS.items():
         # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
-        if re.match(r"crossover_jax\.trainer\.(?!settings|configs|huggingface|checkpoints\.stored_run)", module):
+        if re.match(
+            r"crossover_jax\.(islands\.)?trainer\.(?!settings\.|configs|huggingface|checkpoints\.stored_run)", module
+        ):
             for function in path.read_text().split("def ")[1:]:
                 if match := write.search(function):
                     assert " config = " in function[: match.start()], f"{module}: {match[0]} needs a copy"
@@ -261,8 +278,41 @@ def test_no_module_imports_itself_by_way_of_others():
     assert len(list(graphlib.TopologicalSorter(arrows).static_order())) == len(PATHS)
 
 
-def test_the_command_train_imports_no_islands():
-    pytest.importorskip("flax")
-    program = "import sys, crossover_jax.__main__, crossover_jax.trainer.cli.train; print(*sys.modules)"
-    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert not [name for name in modules if "islands" in name]
+# The core and its extensions
+
+CORE = [path for path in FILES if not path.is_relative_to(ISLANDS)]
+
+
+def test_the_core_imports_no_extension_not_even_lazily():
+    """`imports` reads whole files. An import by a string would have to name the islands, which the next test finds."""
+    for path in CORE:
+        assert not [name for name in imports(path) if name.startswith("crossover_jax.islands")], path
+        relative = [node for node in ast.walk(ast.parse(path.read_text())) if getattr(node, "level", 0)]
+        assert not relative, f"{path} has a relative import, which these tests cannot follow"
+
+
+def test_no_file_of_the_core_names_islands_but_the_table_and_the_migrations():
+    files = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    core = [path for path in files if part_of(path) not in ("islands", "migrations")]
+    assert [path for path in core if b"island" in path.name.encode() + path.read_bytes().lower()] == [TABLE]
+
+
+def test_the_islands_library_and_upper_folders_import_only_what_they_may():
+    for path in (path for path in FILES if path.is_relative_to(ISLANDS)):
+        allowed = ABOVE_LIBRARY.get(upper_folder(path), set())
+        for name in imports(path):
+            package, first, second = [*name.split("."), "", ""][:3]
+            if package == "crossover_jax" and first == "islands":
+                assert second not in ABOVE_LIBRARY or f"islands.{second}" in allowed, f"{path} imports {name}"
+            elif package == "crossover_jax" and (PACKAGE / first).is_dir() and first:
+                assert first in ALLOWED["islands"] | allowed, f"{path} imports {name}"
+
+
+def test_the_table_s_entry_points_exist_and_its_declarations_import_only_the_core():
+    for extension in INSTALLED:
+        entries = extension.read(extension.commands).ENTRIES
+        for name in (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries)):
+            module, _, function = name.partition(":")
+            assert re.search(rf"^(def {function}\(|{function} = )", PATHS[module].read_text(), re.MULTILINE), name
+        for path in (extension.commands, extension.keys):
+            assert not [name for name in imports(extension.folder / path) if "islands" in name.split(".")], path

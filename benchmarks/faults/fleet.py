@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from crossover_jax.islands.launch.jobs import island_flags
 from crossover_jax.trainer.checkpoints import FOLDER
 from crossover_jax.trainer.files.workdir import METRICS, rewrite
 from crossover_jax.trainer.launch import job
-from crossover_jax.trainer.launch.islands import island_flags
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 LOOK = 0.02  # seconds between two checks of which processes live

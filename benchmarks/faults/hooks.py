@@ -13,17 +13,17 @@ import time
 from benchmarks.faults.control import SAVING, Control
 from benchmarks.faults.saves import SaveWatcher
 from benchmarks.faults.transports import Watched
-from crossover_jax.commands import training
 from crossover_jax.commands.parser import parse
+from crossover_jax.islands.commands.declarations import ISLAND
 from crossover_jax.islands.network.transport import Tcp, Transport
+from crossover_jax.islands.trainer import command
 from crossover_jax.trainer import hooks
-from crossover_jax.trainer.cli import island
 
 LOOK = 0.001  # seconds between two looks at the checkpoints; a save takes about a hundred times as long
 
 
 class Hooks:
-    """What is passed to `island.main`."""
+    """What is passed to `command.main`."""
 
     def __init__(self, control: Control, workdir: pathlib.Path):
         self._control = control
@@ -38,7 +38,7 @@ class Hooks:
             self._watching = threading.Thread(target=self._hit_a_save, args=[SaveWatcher(self._workdir)], daemon=True)
             self._watching.start()
 
-    def transport(self, settings: island.Settings) -> Transport:
+    def transport(self, settings: command.Settings) -> Transport:
         tcp = Tcp(settings.bind or "127.0.0.1:0", tls=settings.tls, timeout=settings.timeout)
         return Watched(tcp, self._control)
 
@@ -51,8 +51,8 @@ class Hooks:
 
 def main(argv: list[str]) -> None:
     control, *words = argv[1:]
-    own = Hooks(Control(pathlib.Path(control)), pathlib.Path(parse(training.ISLAND, words).workdir))
-    island.main(words, on_step=own.on_step, transport=own.transport)
+    own = Hooks(Control(pathlib.Path(control)), pathlib.Path(parse(ISLAND, words).workdir))
+    command.main(words, on_step=own.on_step, transport=own.transport)
 
 
 if __name__ == "__main__":

@@ -44,14 +44,14 @@ from benchmarks.faults.measures import AFTER_S, Track, machine, participation, r
 from benchmarks.faults.picture import draw
 from benchmarks.faults.watcher import Watcher, watching
 from crossover_jax._base.text_tables import as_table
-from crossover_jax.commands import training
 from crossover_jax.commands.parser import normalize_spelling
+from crossover_jax.islands.commands.declarations import ISLAND
+from crossover_jax.islands.launch.fleet import island_names
+from crossover_jax.islands.trainer.program import IslandProgram, make_island_program
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
-from crossover_jax.trainer.islands.program import IslandProgram, make_island_program
-from crossover_jax.trainer.launch.fleet import island_names
 from crossover_jax.trainer.settings.optimizer import without_unread
 from crossover_jax.trainer.settings.request import make_request
 
@@ -212,7 +212,7 @@ def make_fleet(args: argparse.Namespace, words: Sequence[str], lab: links.Links 
 
 def program(words: Sequence[str]) -> IslandProgram:
     """The program that the islands train, to evaluate it here. Ends this process with one line if it cannot load."""
-    config = read_command_line(training.ISLAND, ["--name=judge", *words]).config
+    config = read_command_line(ISLAND, ["--name=judge", *words]).config
     return make_island_program(without_unread(make_request(config)))
 
 

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from benchmarks.faults.measures import View, view_clock
 from crossover_jax import islands
 from crossover_jax.islands.network.stream import LinkError
-from crossover_jax.trainer.islands.program import IslandProgram
+from crossover_jax.islands.trainer.program import IslandProgram
 
 LOOK_S, MEAN_S = 1.0, 5.0  # seconds between two looks, and the minimum between two evaluations of the mean
 SHARE = 0.05  # fraction of the time that evaluations may take, because islands share these cores

@@ -71,7 +71,7 @@ def check_num_workers(num_workers: int) -> None:
     """Raise `ValueError` if an optimizer was built for another number of workers than the step has.
 
     With two worker axes, `num_workers` may also be the size of one of them. A step with a single worker is not checked:
-    it may run on an island, whose optimizer is built for the number of islands.
+    it may run as a job of its own, whose optimizer is built for the number of all such jobs.
     """
     sizes = [lax.axis_size(name) for name in STEP_CONTEXT.get().axes if is_bound(name)]
     if math.prod(sizes) > 1 and num_workers not in (*sizes, math.prod(sizes)):

@@ -12,7 +12,7 @@ FACTOR = 0x45D9F3B
 def checksum_of_words(words: jax.Array) -> jax.Array:
     """Compute a checksum of 32-bit words, by hashing each with its position and summing the hashes.
 
-    Keep the formula stable: islands that run different versions compare their checksums.
+    Keep the formula stable: checksums are stored, and compared between different versions.
 
     >>> [checksum_of_words(jnp.array(words, jnp.uint32)).item() for words in ([1, 2], [2, 1])]
     [2473557894, 2180579994]

@@ -1,7 +1,5 @@
 """Runs small programs on the host's CPU, beside an accelerator."""
 
-import functools
-import logging
 import os
 from collections.abc import Callable
 from typing import Any
@@ -21,24 +19,19 @@ def allow_cpu_backend() -> None:
         jax.config.update("jax_platforms", f"{platforms},cpu")
 
 
-@functools.cache
 def cpu_device() -> jax.Device | None:
-    """Return this process's CPU device, or warn and return None if JAX has started without one."""
+    """Return this process's CPU device, or None if JAX has started without one."""
     try:
         return jax.local_devices(backend="cpu")[0]
     except RuntimeError:  # JAX had started before `allow_cpu_backend`
-        logging.getLogger("crossover_jax.islands").warning(
-            "JAX has started without its CPU backend, so exchanges queue behind the first accelerator's steps. Add "
-            "`cpu` at the end of JAX_PLATFORMS, or import `crossover_jax.islands` before the first array is made."
-        )
         return None
 
 
-def on_host(function: Callable) -> Callable:
+def on_host(function: Callable, find_device: Callable[[], jax.Device | None] = cpu_device) -> Callable:
     """Wrap a jitted function so that it runs on the CPU, and returns numpy arrays."""
 
     def call(*args: Any) -> Any:
-        with jax.default_device(cpu_device()):
+        with jax.default_device(find_device()):
             return jax.tree.map(np.asarray, function(*args))
 
     return call

@@ -1,4 +1,4 @@
-"""The outer state of an island. It lies here so that checkpoints need not import the islands."""
+"""DiLoCo's outer state, for a worker that keeps it apart from its optimizer's. Pickles name this module."""
 
 from typing import Any, NamedTuple
 
@@ -6,7 +6,7 @@ from crossover_jax._base.leaves import PyTree
 
 
 class OuterState(NamedTuple):
-    """An island's outer parameters and momentum, as `Island.outer_state` returns and `Island.join` takes them.
+    """A worker's outer parameters and momentum, as its `outer_state` returns and its `join` takes them.
 
     >>> import numpy as np
     >>> saved = OuterState(slow={"w": np.ones(2)}, momentum={"w": np.zeros(2)}, record={"tick": 7})
@@ -15,7 +15,7 @@ class OuterState(NamedTuple):
     """
 
     # The outer parameters φ, in float32 or wider, with None for leaves that are not exchanged. They are numpy arrays on
-    # an island of one host, and are sharded like the parameters on an island of several.
+    # a worker of one host, and are sharded like the parameters on a worker of several.
     slow: PyTree
     momentum: PyTree  # the outer momentum, in the same form
     record: dict[str, Any]  # JSON metadata: how far training has progressed, and whose updates φ includes

@@ -81,7 +81,7 @@ def gossip_adamw(
 
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters. It takes one small all-reduce in
-      each step, except on islands, between outer steps or local steps, and with `rank=0`.
+      each step, except in separate jobs, between outer steps or local steps, and with `rank=0`.
 
     >>> from crossover_jax import crossover_sgd
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)

@@ -1,7 +1,7 @@
 """Defines `Command` and `Flag`, from which help screens and argparse parsers are generated."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 
@@ -34,6 +34,15 @@ class Command(NamedTuple):
     about: str  # paragraphs, separated by empty lines
     flags: tuple[Flag, ...]
     examples: tuple[str, ...]  # what follows the command's name
+    is_resumable: bool = False  # whether SIGTERM ends it with the code that asks a launcher for a restart
+
+
+class Entry(NamedTuple):
+    """A command of an extension, and what runs it."""
+
+    command: Command
+    main: str  # "MODULE:FUNCTION", which takes the command's words and returns the exit code or None
+    needs_trainer: Callable[[Sequence[str]], bool] = lambda words: True  # whether these words need the extra `trainer`
 
 
 def switch(name: str, help: str, *, default: bool | None = False, is_rare: bool = False) -> Flag:

@@ -10,7 +10,7 @@ import math
 import pathlib
 import socket
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import jax
@@ -22,7 +22,6 @@ from crossover_jax.commands.checks import (
     codes,
     hosts,
     machine,
-    outer_step,
     overlapped_step,
     step_times,
     summary,
@@ -44,9 +43,10 @@ LONGEST_TIMEOUT = 86_400
 SAME_VERSIONS = ("crossover_jax", "jax", "jaxlib", "optax")  # packages that must match on all processes
 
 ResumeCheck = Callable[[str], Outcome]  # supplied by the trainer; its argument is an empty folder
+DeviceChecks = Mapping[str, Callable[[Sequence[jax.Device]], Outcome]]  # by title; each gets this process's devices
 
 
-def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
+def run(args: argparse.Namespace, check_resume: ResumeCheck, more: DeviceChecks) -> int:
     """Start JAX, run all checks, print the report, and return the exit code.
 
     Raises `ValueError` for invalid flags.
@@ -59,11 +59,13 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
     with Checkup(args.timeout, out, args.process or 0, has_peers=_is_distributed(args), markdown=markdown) as checkup:
         checkup.run("devices", partial(_start_jax, args, checkup), is_needed=True)
         if checkup.report["checks"][-1]["result"] != "FAILED":
-            examine(_make_checked_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume)
+            examine(_make_checked_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume, more)
         return checkup.finish()
 
 
-def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume: ResumeCheck) -> None:
+def examine(
+    mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume: ResumeCheck, more: DeviceChecks
+) -> None:
     """Run the checks of communication, step times, training and checkpoints on a mesh.
 
     The training checks use one worker per device, because the CPU can simulate that layout as a reference.
@@ -107,7 +109,8 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
     for method in training.METHODS:
         checkup.run(f"training by {method.name}", partial(training.check, method, workers))
     own_devices = [device for device in devices if device.process_index == jax.process_index()]
-    checkup.run("islands' outer step", partial(outer_step.check, own_devices))
+    for title, check in more.items():
+        checkup.run(title, partial(check, own_devices))
     checkup.run("save and resume", partial(_run_resume_check, check_resume, args.workdir, is_one_machine))
 
 

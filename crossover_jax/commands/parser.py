@@ -21,6 +21,22 @@ def refuse(message: str) -> NoReturn:
     sys.exit(2)
 
 
+def report_error(error: Exception) -> int:
+    """Print an error to stderr and return the exit code 2."""
+    print(error, file=sys.stderr)
+    return 2
+
+
+def print_answer(answer: Callable[[argparse.Namespace], str], command: Command, words: Sequence[str]) -> int:
+    """Parse a command's flags, call `answer` with them, print the text that it returns, and return the exit code."""
+    args = parse(command, words)
+    try:
+        print(answer(args))
+    except (ValueError, OSError) as error:
+        return report_error(error)
+    return 0
+
+
 def parse(
     command: Command,
     words: Sequence[str],

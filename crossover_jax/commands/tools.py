@@ -3,50 +3,32 @@
 Their implementations are elsewhere, and are imported only when they run.
 """
 
-from collections.abc import Sequence
-
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.commands.training import ALLOW_CONFIG_CHANGE, TRUST_CODE
 
+ABOUT_RESTARTS = """What was killed or preempted restarts from its last checkpoint; what ends with an error does not.
+    SIGTERM makes all processes save and end, and a second one kills them. The exit code is that of the first process
+    that fails, or 128 + the signal that killed it."""
+RESTART_FLAGS = (
+    Flag("--restarts", "N", "how often to restart at most", int, 0),
+    switch("--shrink", "restart a job without the processes that were killed"),
+    Flag("--grace", "S", "seconds that processes get to end, after a failure or a signal", float, 120.0),
+)
 LAUNCH = Command(
     "launch",
-    "run several processes or islands on this machine, and restart those that are killed",
-    """Run one job of several processes on this machine, with CPU devices, or several islands. Islands are named a, b,
-    c, ..., each with a folder below --workdir, and get temporary keys unless --keys or --plain_text follows `--`.
-    All listen only on the loopback. Without --workdir, the launcher makes a folder in runs/ and says which.
+    "run several processes on this machine, and restart those that are killed",
+    f"""Run one job of several processes on this machine, with CPU devices. All listen only on the loopback. Without
+    --workdir, the launcher makes a folder in runs/ and says which.
 
-    With --islands, any command may follow `--`. It chooses its own devices, and gets the variables CJ_ISLAND_* that
-    `islands.Member.from_env` reads.
-
-    What was killed or preempted restarts from its last checkpoint; what ends with an error does not. SIGTERM makes all
-    processes save and end, and a second one kills them. The exit code is that of the first process that fails, or 128
-    + the signal that killed it.""",
+    {ABOUT_RESTARTS}""",
     (
-        Flag("--processes", "N", "processes of the job, or of each island (default: 2, or 1 per island)", int),
-        Flag("--islands", "N", "run so many islands instead of one job", int, 0),
-        Flag("--devices-per-process", "N", "virtual CPU devices of a process (default: 4, or 1 in an island)", int),
-        Flag("--restarts", "N", "how often to restart at most", int, 0),
-        switch("--shrink", "restart a job without the processes that were killed"),
-        Flag("--grace", "S", "seconds that processes get to end, after a failure or a signal", float, 120.0),
-        Flag("--roster", "DIR", "where the islands of a command find each other (default: new, in runs/)", path),
-        Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`; with --islands of `island`, or a command", nargs="*"),
+        Flag("--processes", "N", "processes of the job (default: 2)", int),
+        Flag("--devices-per-process", "N", "virtual CPU devices of a process (default: 4)", int),
+        *RESTART_FLAGS,
+        Flag("train_flags", "-- TRAIN_FLAGS", "flags of `train`", nargs="*"),
     ),
-    (
-        "--processes 4 --devices-per-process 1 -- --num_workers=4",
-        "--islands 2 --restarts 3 -- --workdir=runs/islands",
-        "--islands 2 --restarts 3 --roster=runs/roster -- python train.py",
-    ),
+    ("--processes 4 --devices-per-process 1 -- --num_workers=4",),
 )
-
-
-def has_command(words: Sequence[str]) -> bool:
-    """Return whether the arguments of `launch` have a program to run after `--`, instead of the trainer's flags.
-
-    >>> has_command(["--islands=2", "--", "python", "train.py"]), has_command(["--", "--config", "lm"])
-    (True, False)
-    """
-    trailing = words[words.index("--") + 1 :] if "--" in words else []
-    return bool(trailing) and not trailing[0].startswith("-")
 
 
 LAUNCH_FILES = Command(
@@ -115,9 +97,6 @@ EXPORT = Command(
         Flag("--examples", "N", "training examples for recalibration", int, 8192),
         *RUN_INPUTS,
         ALLOW_CHANGE._replace(is_rare=True),
-        Flag("--roster", "ROSTER", "export the mean of these running islands; WORKDIR is that of one", path),
-        Flag("--keys", "DIR", "with --roster: the keys that `crossover-jax islands keys` made", path),
-        switch("--plain_text", "with --roster: the islands use no TLS"),
     ),
     ("runs/first models/first", "runs/first models/worker_3 --step=best --workers=3"),
 )
@@ -168,7 +147,7 @@ REPORT = Command(
 
     With --out, .pdf, .svg or .png gives only the figure, and .csv or .tex only the table.""",
     (
-        Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs or islands; or a sweep's folder", path, nargs="+"),
+        Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs; or a sweep's folder", path, nargs="+"),
         Flag("--out", "FILE", "a file or gs:// URL, in the format of its suffix (default: WORKDIR/report.html)", path),
     ),
     ("runs/first", "runs/crossover runs/allreduce --out=~/both.html"),
@@ -191,34 +170,6 @@ PREPARE = Command(
         Flag("--num_shards", "N", "files per split (default: by size, as TFDS decides)", int),
     ),
     ("fashion_mnist", "cifar10 --manual_dir=~/Downloads"),
-)
-
-
-ISLANDS = Command(
-    "islands",
-    "show all islands of a run",
-    """Show all islands: live in a terminal, until Ctrl-C, and once elsewhere. It needs --keys or --plain-text. The
-    command `crossover-jax islands keys DIR NAME ...` makes the keys.""",
-    (
-        Flag("roster", "ROSTER", "a directory, dns:NAME:PORT, a=HOST:PORT,b=HOST:PORT or join:HOST:PORT", path),
-        Flag("--keys", "DIR", "where ca.crt and the key of 'observer' are", path),
-        switch("--plain-text", "the run does not use TLS"),
-        switch("--json", "print everything that the islands say, as JSON"),
-        Flag("--every", "S", "seconds between updates", float, 2.0),
-    ),
-    ("runs/roster --plain-text",),
-)
-ISLAND_KEYS = Command(
-    "islands keys",
-    "make the keys with which islands use TLS",
-    """Make the run's certificate authority, unless DIR has one, and a key and a certificate for each name. An island
-    needs ca.crt, NAME.crt and NAME.key. Keep ca.key to yourself.""",
-    (
-        Flag("directory", "DIR", "where the keys are, or will be", path),
-        Flag("names", "NAME", "name of an island", nargs="+"),
-        Flag("--days", "N", "days that certificates are valid", float, 90.0),
-    ),
-    ("keys a b",),
 )
 
 

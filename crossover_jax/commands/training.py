@@ -1,6 +1,5 @@
-"""Declares the commands `train`, `island` and `preflight`."""
+"""Declares the commands `train` and `preflight`."""
 
-from crossover_jax.commands import sites
 from crossover_jax.commands.declaration import Command, Flag, comma_list, path, switch
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, list_plain_flags
 
@@ -78,66 +77,7 @@ TRAIN = Command(
         "--model resnet18 --dataset cifar10 --num_workers 8 --lr 0.1 --epochs 90",
         "--model microsoft/resnet-50 --data photos/",
     ),
-)
-
-# island
-
-ROSTER = Flag("--roster", "ROSTER", "the peers: a directory, dns:NAME:PORT or a=HOST:PORT,b=HOST:PORT", path)
-JOIN = Flag("--join", "HOST:PORT", "instead of --roster: any island of the run, which tells the members and settings")
-NAME = Flag("--name", "NAME", "name of this island, unique in the run")
-KEYS = Flag("--keys", "DIR", "use TLS, with the keys that `crossover-jax islands keys` made", path)
-PLAIN_TEXT = switch("--plain_text", "use no TLS: anyone who reaches the port can change the model")
-BIND = Flag(
-    "--bind",
-    "HOST:PORT",
-    "where this island listens; with --join, leave it out to only dial out (default: 127.0.0.1:0)",
-)
-ADVERTISE = Flag("--advertise", "HOST:PORT", "where others reach this island, if not at --bind")
-PATIENCE = Flag("--patience", "S", "seconds after which an absent island counts as gone", float, 60.0)
-FOUND = switch(
-    "--found",
-    "start the run from the seed if it has not begun, or with --nofound never (default: its directory decides)",
-    default=None,
-)
-TIMEOUT = Flag("--timeout", "S", "seconds without progress after which a link has failed", float, 10.0, is_rare=True)
-PACE_MS = Flag("--pace_ms", "MS", "shortest time of a step, to simulate an accelerator", float, 0.0, is_rare=True)
-STEP_LOG = Flag("--step_log", "FILE", "write one line per step: time, clock, seconds, loss", path, is_rare=True)
-
-ISLAND = Command(
-    "island",
-    "train one island: a process that exchanges with its peers and waits for none",
-    """Train one of the --num_workers islands of a run. Islands exchange in the background, and may join, leave
-    or fail at any time. The same command resumes an island. It needs --name, one of --roster, --join and --found, and
-    --keys or --plain_text. Data are fetched as by `train`.""",
-    (
-        ROSTER,
-        JOIN,
-        NAME._replace(required=True),
-        KEYS,
-        PLAIN_TEXT,
-        *list_plain_flags(),
-        CONFIG,
-        CONFIG_KEY,
-        WORKDIR._replace(
-            help="folder or gs:// URL of this island alone (default: runs/island-NAME); on a resume, only "
-            "the keys in --allow_config_change=KEY,KEY may differ"
-        ),
-        BIND,
-        ADVERTISE._replace(is_rare=True),
-        PATIENCE,
-        *sites.FLAGS,
-        FOUND,
-        TIMEOUT,
-        PACE_MS,
-        STEP_LOG,
-        *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, TRUST_CODE, PROFILE, WANDB)),
-        *PROCESS_FLAGS,
-        VERBOSITY,
-    ),
-    (
-        "--roster=runs/roster --name=a --plain_text --num_workers=2 &",
-        "--roster=runs/roster --name=b --plain_text --num_workers=2",
-    ),
+    is_resumable=True,
 )
 
 # preflight
@@ -151,17 +91,12 @@ TOPOLOGY = Flag(
     "GPUs as CARD:HOSTSxGPUS, such as h100:4x8 (t4, l4, a10g, rtx4090, l40s, a100-40gb, a100, h100, h200), or a slice "
     "of TPUs, such as v5e:16x16 (default: this machine's GPUs, else v5e:2x4)",
 )
-AS_ISLAND = switch("--island", "the devices are those of one island, not of a mesh")
 NUM_SLICES = Flag("--num_slices", "N", "slices, connected by the data centre's network (DCN)", int, 1)
 NUM_DEVICES = Flag(
     "--num_devices", "N", "CPU or GPU devices (default: on a CPU as many as the config needs, else all)", int
 )
 EXCHANGE_ONLY = switch("--exchange_only", "compile one round of the exchange, without training step and evaluation")
-STEP_TIME = Flag(
-    "--step_time", "S", "seconds of a step: say how many cores read the data, and an island's period in steps", float
-)
-ISLAND_LINK = PLAIN_FLAGS["--link"]._replace(help="of an island, as 1gbit: say its period and the time to join")
-ROUND_TRIP_MS = Flag("--round_trip_ms", "MS", "of an island's link (default: 100)", float)
+STEP_TIME = Flag("--step_time", "S", "seconds of a step: say how many cores read the data", float)
 HOST_MEMORY_GIB = Flag("--host_memory_gib", "GIB", "of each host: the run must fit into that too", float)
 STORAGE_MB_PER_S = Flag("--storage_mb_per_s", "MB", "how fast checkpoints are written, in all", float, 1000.0)
 JSON = switch("--json", "print one JSON object; sizes in bytes")
@@ -174,19 +109,17 @@ PREFLIGHT = Command(
 
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
     (
-        *(flag for flag in list_plain_flags() if flag.name != ISLAND_LINK.name),
+        *list_plain_flags(),
         TRUST_CODE._replace(is_rare=True),
         CONFIG,
         CONFIG_KEY,
         PLATFORM,
         TOPOLOGY,
-        AS_ISLAND,
         NUM_SLICES,
         NUM_DEVICES,
         EXCHANGE_ONLY,
         STEP_TIME,
-        ISLAND_LINK,
-        *(flag._replace(is_rare=True) for flag in (ROUND_TRIP_MS, HOST_MEMORY_GIB, STORAGE_MB_PER_S)),
+        *(flag._replace(is_rare=True) for flag in (HOST_MEMORY_GIB, STORAGE_MB_PER_S)),
         JSON,
         VERBOSITY,
     ),

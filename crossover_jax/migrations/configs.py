@@ -3,12 +3,15 @@
 from collections.abc import Mapping
 from typing import Any
 
+from crossover_jax._base.extensions import MISSING_KEYS
+
 Values = Mapping[str, Any]
 
 # These selected the behaviour of an earlier release. A stored run goes on by today's rules.
 REMOVED = (
     *("task_version", "roles_by_use", "narrow_reference", "gossip_adamw.sketch", "diloco.keep_zeros"),
     *("dataset.reader_version", "dataset.requires_test", "gossip_adamw.measured"),
+    *MISSING_KEYS,  # nothing reads the keys of an extension that is not installed
 )
 RENAMED = {"differences": "relative"}  # after version 0.12
 # What runs did before a key existed, if that is not its default.

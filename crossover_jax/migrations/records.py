@@ -21,6 +21,8 @@ def migrate_record(stored: Mapping[str, Any], read_rows: Callable[[], Iterable[J
     config = record["config"] = migrate_whole_config(record.get("config", {}))
     if "given" in config:  # an island's checkpoint has the whole run's config under this key
         config["given"] = migrate_whole_config(config["given"], is_island=True)
+    if "clock" in record:  # up to version 0.13, only this entry told an island's checkpoint
+        record.setdefault("written_by", "an island")
     if record.get("given_values") is not None:
         record["given_values"] = migrate_config(record["given_values"])
     record.setdefault("project", {"directory": record.get("directory")})
@@ -41,7 +43,7 @@ def read_card(readme: str) -> Json | None:
 
 def migrate_rows(rows: list[Json], config: Mapping[str, Any]) -> list[Json]:
     """Add to a run's rows of metrics the language-model metrics that version 0.1 did not write."""
-    if config.get("dataset.name") != "text":
+    if config.get("dataset.name") != "text" or any("clock" in row for row in rows):  # islands log other metrics
         return rows
     tokens = config["dataset.sequence"]
     tokens_per_worker = tokens * config["batch_size"] / config["num_workers"]

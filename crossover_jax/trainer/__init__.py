@@ -10,17 +10,18 @@ Each name is imported when it is first used, so that a command loads only what i
 """
 
 import importlib
+import pkgutil
 import sys
 from types import ModuleType
 from typing import Any
 
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.extra import missing_trainer
 
 # The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
     "load_config": "settings.loading",
     "train": "train",
-    "train_island": "island",
     "ray_trainer": "launch.ray_train",
     "export": "export",
     "load_model": "exported_model",
@@ -36,7 +37,8 @@ _HOMES = {
     "Diverged": "core.step",
     "Preempted": "processes",
 }
-__all__ = list(_HOMES)
+_OF_EXTENSIONS = {name: function for each in INSTALLED for name, function in each.functions.items()}
+__all__ = list(_HOMES | _OF_EXTENSIONS)
 
 
 class _PicklableModule(ModuleType):
@@ -49,8 +51,9 @@ class _FunctionModule(_PicklableModule):
 
     @property
     def __wrapped__(self) -> Any:  # `inspect` and notebooks take the signature from here
-        """Return the module's function of the same name."""
-        return getattr(self, self.__name__.rpartition(".")[2])
+        """Return the module's function of the same name, or the one by which an extension replaces it."""
+        name = self.__name__.rpartition(".")[2]
+        return pkgutil.resolve_name(_OF_EXTENSIONS[name]) if name in _OF_EXTENSIONS else getattr(self, name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.__wrapped__(*args, **kwargs)
@@ -69,9 +72,11 @@ class _Package(_PicklableModule):
 
 def __getattr__(name: str) -> Any:
     """Import a public name when it is first used."""
-    if name not in _HOMES:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
+        if name not in _HOMES:
+            return pkgutil.resolve_name(_OF_EXTENSIONS[name])
         module = importlib.import_module(f"{__name__}.{_HOMES[name]}")
     except ModuleNotFoundError as error:
         if problem := missing_trainer(f"trainer.{name}"):
@@ -81,7 +86,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOMES})
+    return sorted({*globals(), *__all__})
 
 
 sys.modules[__name__].__class__ = _Package

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 import jax
 from ml_collections import ConfigDict
@@ -81,7 +82,7 @@ def describe_settings(
             workers = place_workers(plan, settled.devices)
             require_multiple("batch_size", plan.batch_size, "num_workers", plan.num_workers)
             program = build_program(plan, task, workers, count_steps(plan, range(plan.batch_size)))
-            warn_without_effect(plan, collect_run_facts(plan, task, program.shapes.params, is_island=False))
+            warn_without_effect(plan, collect_run_facts(plan, task, program.shapes.params))
         else:
             plan, task = settled.config, settled.task
             workers = place_workers(plan, settled.devices)
@@ -92,7 +93,7 @@ def describe_settings(
             program.step.trace(state, batch, program.place_step(0), program.frozen)
             if settled.record is not None and settled.record.has_state:
                 require_leaves(settled.record, stored_shapes(settled.record, plan, program, workers))
-    return format_settings(plan, collect_run_facts(plan, task, program.shapes.params, is_island=False))
+    return format_settings(plan, collect_run_facts(plan, task, program.shapes.params))
 
 
 def _check_folder(config: Plan, root: RunPath) -> None:
@@ -104,7 +105,7 @@ def _check_folder(config: Plan, root: RunPath) -> None:
             require_no_orphaned_rows(cache.ensure_local("workdir", root, [METRICS]), root)
 
 
-def format_settings(config: Plan, facts: Mapping[str, bool]) -> str:
+def format_settings(config: Plan, facts: Mapping[str, Any]) -> str:
     """Format a config as YAML, with each value's origin in a comment.
 
     A key is left out if it has no effect in this run and the base config or a rule would give it the same value again.

@@ -7,7 +7,7 @@ import argparse
 import dataclasses
 import os
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,7 +23,7 @@ from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.data.asked_splits import is_training_split
-from crossover_jax.trainer.export import add_run_data, exit_on_user_error, is_own_model_of_island, parse_worker
+from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Record
@@ -38,26 +38,27 @@ from crossover_jax.trainer.tasks.variables import first_variables, on_host
 
 
 @changes.scope(undo=False)
-def main(argv: Sequence[str]) -> None:
-    """Run the command `eval`, and print the metrics as a table."""
+def main(argv: Sequence[str], on_record: Callable[[Record], None] = lambda record: None) -> None:
+    """Run the command `eval`, and print the metrics as a table. `on_record` sees a checkpoint before it is scored."""
     args = parse(EVAL, argv, fail=sys.exit)
     with exit_on_user_error():
         enlarge_pool()
         processes.share_accelerator()
         root = run_path("RUN", args.run)
         if checkpoints.steps(root):
-            lines = read_at_step(root, args.step, partial(_score_checkpoint, root, args))
+            lines = read_at_step(root, args.step, partial(_score_checkpoint, root, args, on_record))
         else:
             lines = _score_export(args)
     processes.say(report.table(lines))
 
 
-def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dict[str, str]:
+def _score_checkpoint(
+    root: RunPath, args: argparse.Namespace, on_record: Callable[[Record], None], step: int
+) -> dict[str, str]:
     """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
     record = checkpoints.load_record(root, step)
     worker = parse_worker(args.workers, record)
-    if is_own_model_of_island(record):
-        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
+    on_record(record)
     config, task = _load_task(record, args, args.base)
     stored = open_stored_models(root, record, config, task)
     scores = _score(config, task, stored.read(worker), stored.shapes.params)

@@ -16,6 +16,7 @@ No worker ever ran the averaged model, so its BatchNorm statistics are recompute
 ones are kept if they score no worse on the held-out data.
 """
 
+import argparse
 import contextlib
 import dataclasses
 import itertools
@@ -25,7 +26,6 @@ import os
 import pathlib
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -44,10 +44,8 @@ if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
 import crossover_jax as cj
-from crossover_jax import islands
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import BATCH_NORM, EVALUATE, EXPORT, EXPORT_DTYPES
-from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
 from crossover_jax.trainer.checkpoints import Damaged, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
@@ -81,11 +79,34 @@ ALWAYS_EVALUATED_SIZE = 10**7
 MAX_EVALUATED_SIZE = 5 * 10**8
 
 
+class Subject(NamedTuple):
+    """Whose model is exported."""
+
+    description: str  # the beginning of the card's first sentence
+    keeps_statistics: bool = False  # whether BatchNorm's statistics are final, and so are never recalibrated
+    fetch: Callable[..., PyTree] | None = None  # `fetch(like=params)` gives parameters that replace the stored ones
+
+
+def describe_workers(record: Record, worker: int | None) -> Subject:
+    """Describe one worker's model of a checkpoint of `train`, or with None the workers' mean."""
+    if record.written_by:
+        raise ValueError(
+            f"`WORKDIR` must hold a run of `train`, got {record.location}, {record.written_by}'s: export it by "
+            "`crossover-jax export` or `trainer.export`."
+        )
+    if record.num_workers == 1:
+        return Subject("The model of one worker")
+    workers = f"{record.num_workers} workers"
+    return Subject(
+        f"The average of the models of {workers}" if worker is None else f"Worker {worker}, one of {workers},"
+    )
+
+
 class _Request(NamedTuple):
     """The checked arguments of `export` that say which model is wanted."""
 
     worker: int | None  # None: the mean
-    gather: Callable[..., PyTree] | None  # gives the mean of running islands
+    subject: Subject
     batch_norm: str
     examples: int
     merge: bool
@@ -112,11 +133,9 @@ def export(
     examples: int = 8192,
     data_dir: str | None = None,
     base: str | None = None,
-    roster: str | None = None,
-    keys: str | None = None,
-    plain_text: bool = False,
     trust_code: bool = False,
     allow_config_change: Collection[str] = (),
+    describe: Callable[[Record, int | None], Subject] = describe_workers,
 ) -> Figures:
     """Write one model of a run, as `crossover-jax export` does: completely or not at all.
 
@@ -126,7 +145,7 @@ def export(
       task: the run's task, if it was passed to `train` or its file has moved. Without it, the model is not evaluated
         and `Task.export` is not called. A language model is still written.
       algorithm: the run's algorithm, in the same cases as `task`. Needed only if it defines its own `model`.
-      step: a number, "best", or "last". An island's own model, which is not the mean of all, needs a number.
+      step: a number, "best", or "last".
       workers: "mean", or the number of a worker.
       merge: whether to fold a LoRA adapter into its base.
       dtype: of the exported parameters, such as "bfloat16". None: as they were trained.
@@ -135,18 +154,16 @@ def export(
       examples: how many training examples are used for recalibration.
       data_dir: where the run's data are now.
       base: where the model that the run began from is now: a folder, or OWNER/MODEL@COMMIT.
-      roster: of running islands, whose mean is exported. `workdir` is then that of one of them.
-      keys: the folder of these islands' keys.
-      plain_text: whether these islands communicate without TLS.
       trust_code: import the Python files that the run names, even if you have not trained with them.
       allow_config_change: "task" and "tokenizer" accept one that is not the same as in training.
+      describe: says whose model a checkpoint's record and the chosen worker stand for, or refuses them.
 
     Returns:
       The held-out metrics. `loss` is NaN if neither the run nor the export has evaluated this model.
 
     Raises:
       ValueError: for an impossible request.
-      Damaged, checkpoints.Unreadable, BucketError, data.DataMissing, islands.LinkError: if something cannot be read.
+      Damaged, checkpoints.Unreadable, BucketError, data.DataMissing: if something cannot be read.
     """
     root = run_path("WORKDIR", workdir)
     target = run_path("OUT", out)
@@ -161,10 +178,6 @@ def export(
     if examples < 1:
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
     needs_data = evaluate == "yes" or task is not None
-    gather = _make_island_gatherer(roster, keys, plain_text)
-    request = _Request(
-        None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data, bool(data_dir), allow_config_change
-    )
     require_outside_checkpoints("OUT", target)
     check_vacant(target)
 
@@ -174,15 +187,22 @@ def export(
             record, base=base, data_dir=data_dir, task=task, algorithm=algorithm, trust_code=trust_code
         )
         worker = parse_worker(workers, record)
-        if step == "last" and worker is None and gather is None and is_own_model_of_island(record):
-            raise ValueError(
-                f"`WORKDIR` must be that of an island that has the mean of all, got {root}, which is still training or "
-                "has missed the end of its run: export an island that was there at the end, or running ones by "
-                f"--roster, or pass --step={number} for this island's own model."
-            )
+        subject = describe(record, worker)
         if merge and config.lora.rank is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
-        return _export(root, target, record, config, request._replace(worker=worker))
+        request = _Request(
+            worker,
+            subject,
+            batch_norm,
+            examples,
+            merge,
+            dtype,
+            evaluate,
+            needs_data,
+            bool(data_dir),
+            allow_config_change,
+        )
+        return _export(root, target, record, config, request)
 
     return read_at_step(root, str(step), export_step)
 
@@ -210,18 +230,6 @@ def _require_choice(flag: str, value: str, choices: Sequence[str]) -> None:
         raise ValueError(f"`--{flag}` must be one of {', '.join(choices)}, got {value!r}.")
 
 
-def _make_island_gatherer(roster: str | None, keys: str | None, plain_text: bool) -> Callable[..., PyTree] | None:
-    """Return a function that fetches the mean parameters of running islands, or None without a roster."""
-    if (roster is not None) != bool(keys) + plain_text:
-        raise ValueError(
-            "`--roster` must come with one of `--keys` and `--plain_text`, and they with it: what travels between "
-            "islands is encrypted, or said not to be."
-        )
-    if roster is None:
-        return None
-    return partial(islands.gather_mean, islands.roster_of(roster), tls=islands.Tls.of(keys, OBSERVER) if keys else None)
-
-
 def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, request: _Request) -> Figures:
     """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`.
 
@@ -235,7 +243,7 @@ def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, reques
     row = row_at(workdir, record.step)
     recalibrates = _should_recalibrate(record, config, task, stored, request)
     # The logged metrics describe only the workers' mean with its original BatchNorm statistics.
-    logged = mean_metrics(row) if request.worker is None and request.gather is None else {}
+    logged = mean_metrics(row) if request.worker is None and request.subject.fetch is None else {}
     evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(logged) and not recalibrates)
     if evaluates or recalibrates:
         try:
@@ -245,7 +253,7 @@ def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, reques
                 raise
             processes.say(f"WARNING: the model is exported without its data: {error}")
             evaluates = recalibrates = False
-    is_logged_model = request.worker is None and request.gather is None and not recalibrates
+    is_logged_model = request.worker is None and request.subject.fetch is None and not recalibrates
     metrics = logged if is_logged_model else {}
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
@@ -255,7 +263,7 @@ def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, reques
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
         # Evaluate the workers first, so that their models are freed before the mean is read.
         worker_metrics = held_out.workers_row(stored)
-    model = _read_model(stored, record, request)
+    model = _read_model(stored, request)
     # Recalibrate BatchNorm, and keep the new statistics only if they score no worse on the held-out data.
     batch_norm_note = _describe_kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
@@ -308,8 +316,7 @@ def _should_recalibrate(
         return False
     if _has_frozen_statistics(config):  # the weights were trained with them
         return False
-    # Islands have averaged their statistics. Recalibrating on local data would give each island a different model.
-    if _is_mean_of_islands(record):
+    if request.subject.keeps_statistics:
         return False
     if task is None or (tasks.get_task_kind(config).is_user_code and tasks.digests(task) != record.data):
         processes.say(
@@ -341,30 +348,20 @@ def add_run_data(record: Record, config: Plan, task: Task | None) -> Task:
     return task
 
 
-def is_own_model_of_island(record: Record) -> bool:
-    """Return whether a checkpoint is that of an island that has not taken part in a final average."""
-    return record.island is not None and not record.mean_of
-
-
-def _read_model(stored: StoredModels, record: Record, request: _Request) -> Model:
-    """Read the requested model: one worker's, the workers' mean, or the mean of running islands."""
+def _read_model(stored: StoredModels, request: _Request) -> Model:
+    """Read the requested model: one worker's, the workers' mean, or one whose parameters are fetched."""
     # With --merge the cast comes later, so that the sum of base and adapter is rounded only once.
     dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)
-    if request.gather is None:
+    if request.subject.fetch is None:
         return stored.read(request.worker, dtype=dtype)
     model = stored.read()
-    mean = request.gather(like=jax.tree.map(lambda leaf: jnp.asarray(leaf[None]), model.params))
+    mean = request.subject.fetch(like=jax.tree.map(lambda leaf: jnp.asarray(leaf[None]), model.params))
     return model._replace(params=jax.tree.map(lambda leaf: np.asarray(leaf, dtype)[0, ...], mean))
 
 
 def _has_frozen_statistics(config: Plan) -> bool:
     """Return whether a built-in model was trained with frozen BatchNorm statistics."""
     return config.task is None and config.model.options.get("norm") == "frozen"
-
-
-def _is_mean_of_islands(record: Record) -> bool:
-    """Return whether a checkpoint holds the final average of several islands' models."""
-    return len(record.mean_of) > 1
 
 
 def _describe_kept_statistics(model: Model, config: Plan, task: Task | None, worker: int | None) -> str:
@@ -454,30 +451,13 @@ def _describe_metrics_caveat(request: _Request, evaluates: bool, has_figures: bo
     return " ".join(sentences)
 
 
-def _describe_model(record: Record, request: _Request) -> str:
-    """Say whose model is exported, as the beginning of the card's first sentence."""
-    if request.gather is not None or _is_mean_of_islands(record):
-        return "The average of the models of all islands"
-    if is_own_model_of_island(record):
-        return "The own model of one island"
-    if record.num_workers == 1:
-        return "The model of one worker"
-    workers = f"{record.num_workers} workers"
-    return (
-        f"The average of the models of {workers}"
-        if request.worker is None
-        else f"Worker {request.worker}, one of {workers},"
-    )
-
-
 def _publish(
     out: RunPath, record: Record, task: Task | None, model: Model, figures: Figures, remarks: str, request: _Request
 ) -> None:
     """Write the model and its card, by the task's own `export` or as an orbax checkpoint."""
-    what = _describe_model(record, request)
     if record.has_only_mean and "eval/workers/loss" not in figures.workers:
         record = record._replace(num_workers=1)  # the card then leaves out the workers' metrics, which are not known
-    summary = format_summary(record, what, figures, remarks)
+    summary = format_summary(record, request.subject.description, figures, remarks)
     if task is not None and task.export is not None:
         variables = Variables(model.params, model.state, task.frozen)
         export_files = task.export
@@ -539,23 +519,27 @@ def exit_on_user_error() -> Iterator[None]:
     logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
         yield
-    except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError, islands.LinkError) as error:
+    except (ValueError, OSError, data.DataMissing, Damaged, Diverged, BucketError) as error:
         sys.exit(for_terminal(f"error: {error}"))
     except MemoryError as error:
         sys.exit(f"error: this machine's memory must hold one model ({error}): export's --dtype=bfloat16 halves it.")
 
 
-@changes.scope(undo=False)
 def main(argv: Sequence[str]) -> None:
-    """Run the command `export`, and print the model's metrics as a table."""
-    args = parse(EXPORT, argv, fail=sys.exit)
+    """Run the command `export`."""
+    run_command(export, parse(EXPORT, argv, fail=sys.exit))
+
+
+@changes.scope(undo=False)
+def run_command(write_model: Callable[..., Figures], args: argparse.Namespace) -> None:
+    """Call `write_model` with the flags of `export`, and print the model's metrics as a table."""
     with exit_on_user_error():
         if _needs_accelerator(run_path("WORKDIR", args.workdir), args.evaluate, args.batch_norm):
             enlarge_pool()
             processes.share_accelerator()
         else:
             processes.take_cpu()
-        figures = export(**vars(args))
+        figures = write_model(**vars(args))
     row = figures.workers
     lines = {"exported": f"step {figures.step} to {args.out}"}
     lines |= {name: f"{value:.4f}" for name, value in figures.metrics.items()}

@@ -11,9 +11,9 @@ from crossover_jax.trainer.files.workdir import Row
 
 
 class Step(NamedTuple):
-    """A step that has just been dispatched; on an island, its exchange follows."""
+    """A step that has just been dispatched. An exchange that is not part of its program is still to come."""
 
-    number: int  # steps that this run or island has made, this one included
+    number: int  # steps that this job has made, this one included
     metrics: dict[str, Any]  # per-worker device arrays, which may still be computing
     began: float  # `time.perf_counter()` before the step
 

@@ -1,9 +1,9 @@
-"""The parts of a training loop, for a mesh and for an island: step, evaluate, log, save.
+"""The parts of a training loop: step, evaluate, log, save.
 
 A row is one logged line of metrics.jsonl, and a record is a checkpoint's JSON metadata.
 
-`train.py` and `island.py` own the loops. Each calls `Loop.begin`, then `Loop.step` and `Loop.after_step` for every
-step, and finally `Loop.end`. A `Job` supplies what differs between the two.
+The caller owns the loop, as `train.py` does. It calls `Loop.begin`, then `Loop.step` and `Loop.after_step` for every
+step, and finally `Loop.end`. Its `Job` says what is trained, logged and saved.
 """
 
 import collections
@@ -17,10 +17,10 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 
-from crossover_jax._base.outer_state import OuterState
+from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.default import estimate_distance
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.checkpoints import Checkpoints, outer_state, parts
+from crossover_jax.trainer.checkpoints import Checkpoints, parts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
@@ -56,7 +56,7 @@ class Position(NamedTuple):
 
 
 class Job(Protocol):
-    """What differs between a mesh and an island, besides the step itself."""
+    """What a loop must know of its run, besides the step itself."""
 
     @property
     def task(self) -> Task: ...
@@ -81,11 +81,8 @@ class Job(Protocol):
     def row(self, position: Position, summary: Summary) -> Row:
         """Return the training metrics to log at this position."""
 
-    def record(self, position: Position) -> dict[str, Any]:
-        """Return the metadata that a checkpoint stores about the run: examples, config, versions."""
-
-    def outer_state(self) -> OuterState | None:
-        """Return the slow weights and outer momentum to save beside the state, if the job keeps any."""
+    def checkpoint(self, position: Position, state: TrainState) -> tuple[PyTree, dict[str, Any]]:
+        """Return the arrays that a checkpoint stores, and its metadata about the run: examples, config, versions."""
 
 
 class _Stopping(Exception):
@@ -97,7 +94,7 @@ class Loop:
 
     `position` is where training starts. With `rewinds`, logged rows after that step are dropped, because those steps
     will be repeated. With `traffic`, rows include the bytes sent, and `slow_steps` times the first steps to detect a
-    slow link. An island passes neither, and counts its own bytes.
+    slow link. `labels` say how rows are shown.
     """
 
     def __init__(
@@ -110,6 +107,7 @@ class Loop:
         rewinds: bool,
         traffic: Traffic | None = None,
         slow_steps: SlowStepWatch | None = None,
+        labels: report.Labels = report.LABELS,
     ):
         config = run.config
         self._run = run
@@ -146,7 +144,7 @@ class Loop:
         if traffic is not None and not self._sent_bytes:  # the record has no count
             self._sent_bytes.update(traffic.of_steps(0, start.step))
         with contextlib.ExitStack() as resources:
-            self.log = self._open_log(start, position, rewinds)
+            self.log = self._open_log(start, position, rewinds, labels)
             resources.callback(self.log.close)
             self._profile = Profile(run.storage.local, start.step, is_wanted=run.options.profile)
             resources.callback(self._profile.close)
@@ -183,7 +181,7 @@ class Loop:
             and self._previous_position.is_last
             and self._checkpoints.last != self._previous_position.step
         ):
-            # An island that joins at the very end takes no step, but must save the state that it received.
+            # A loop that begins at the very end takes no step, but must save the state that it was given.
             self._save(self._previous_position, state)
 
     def latest(self, state: TrainState) -> TrainState:
@@ -383,13 +381,11 @@ class Loop:
                 parts.add_mean(self._run.storage.local, position.step, self._mean)
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
-            record = self._job.record(position) | progress | {"project": self._project}
+            stored, record = self._job.checkpoint(position, state)
+            record |= progress | {"project": self._project}
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
-            stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())
-            self._checkpoints.save(
-                position.step, stored, record | outer_record, score=score, wins_tie=wins_tie, mean=self._mean
-            )
+            self._checkpoints.save(position.step, stored, record, score=score, wins_tie=wins_tie, mean=self._mean)
 
     def _describe_interruption(self, position: Position) -> str:
         """Wait for the last save, and return a message that says where the run stopped and where it will resume."""
@@ -402,7 +398,7 @@ class Loop:
         last = self._checkpoints.last
         return f"{ended}: the same command goes on from step {last}, that of step {position.step} could not be saved."
 
-    def _open_log(self, start: Start, position: Position, rewinds: bool) -> report.Log:
+    def _open_log(self, start: Start, position: Position, rewinds: bool, labels: report.Labels) -> report.Log:
         """Write the config to the run's folder and open the log of metrics. One process per folder writes."""
         config = self._run.config
         storage = self._run.storage
@@ -422,6 +418,7 @@ class Loop:
             progress=int(position.progress),
             last_row=start.step - 1 if start.is_evaluation_due else start.step,
             rewinds=rewinds,
+            labels=labels,
             wandb=wandb,
             history=self.history.as_json(),
             has_peers=config.num_workers > 1,

@@ -14,7 +14,8 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -22,7 +23,6 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.quoting import for_terminal
-from crossover_jax.trainer.settings.optimizer import with_optimizer
 from crossover_jax.trainer.settings.request import make_request
 
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
@@ -30,7 +30,6 @@ os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
 import jax
 
 from crossover_jax.commands import training
-from crossover_jax.costs.plan import Link
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.core.program import count_steps
@@ -41,20 +40,16 @@ from crossover_jax.trainer.hardware.cluster import Cluster, summarize_devices
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes
 from crossover_jax.trainer.hardware.selection import select_devices
-from crossover_jax.trainer.islands.program import check_island_settings
-from crossover_jax.trainer.planning import island_times, storage, verdicts
-from crossover_jax.trainer.planning.island_sizes import IslandSizes
+from crossover_jax.trainer.planning import storage, verdicts
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import KEYS
-from crossover_jax.trainer.settings.link import parse_link, suggest_link_flag
+from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.task import get_language_model
-
-USUAL_ROUND_TRIP_MS = 100.0  # between continents
+from crossover_jax.trainer.task import Task, get_language_model
 
 
 def preflight(
@@ -63,23 +58,19 @@ def preflight(
     *,
     exchange_only: bool = False,
     step_time: float | None = None,
-    island: bool = False,
-    round_trip_ms: float | None = None,
     host_memory_gib: float | None = None,
     storage_mb_per_s: float = training.STORAGE_MB_PER_S.default,
 ) -> dict[str, Any]:
     """Compile a run without training, and return its memory, traffic and the verdict `fits` as a dict.
 
     Sizes are in bytes. The FLOP count includes the body of a loop of unknown length once, so it omits most of a
-    language model's attention. For an island, the programs that synchronize and join are compiled too.
+    language model's attention.
 
     Args:
       config: as `train` takes it. Automatic settings get the values that `train` would choose on these devices.
       devices: real devices, or compile-only ones such as those of `hardware.compile_only.gpu_devices`.
       exchange_only: compile one round of the exchange, and nothing else.
-      step_time: seconds per step, to estimate the CPU cores for the input pipeline and an island's period in steps.
-      island: the devices are those of one island. With `config.link`, also compute its period and the time to join.
-      round_trip_ms: of an island's link. None: 100.
+      step_time: seconds per step, to estimate the CPU cores for the input pipeline.
       host_memory_gib: of each host. None: only the devices decide the verdict.
       storage_mb_per_s: how fast all hosts together write a checkpoint.
 
@@ -87,40 +78,21 @@ def preflight(
       DoesNotFit: if the state alone is too large, or the compiler refuses a program.
       ValueError: for settings that do not fit together.
     """
-    if island and exchange_only:
-        raise ValueError("--exchange_only must be left out with --island, whose exchange is judged beside its step.")
-    _require_positive("--step_time", "seconds", step_time)
-    _require_positive("--round_trip_ms", "milliseconds", round_trip_ms)
-    _require_positive("--host_memory_gib", "GiB", host_memory_gib)
-    _require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
-    config = with_arguments(config)
-    link = _link_of_island(freeze(config), round_trip_ms, is_island=island)
-    # Islands adapt to their bandwidth and accept no `config.link`. Here it only serves to predict times.
-    if link is not None:
-        config.link = None
-    request = make_request(config)
-    is_builtin = tasks.get_task_kind(request).has_named_data
-    if step_time is not None and not is_builtin and link is None:
-        raise ValueError(
-            f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets, and an "
-            "island's --link."
-        )
-    run, plan, cluster = _plan_run(request, devices, is_island=island)
+    check_numbers(step_time, host_memory_gib, storage_mb_per_s)
+    request = make_request(with_arguments(config))
+    check_step_time(request, step_time, "our own sets")
+    run, plan, cluster = _plan_run(request, devices)
     task = run.program.task
-    report_settings(plan, task, run.program.shapes.params, num_steps=plan.steps, is_island=island)
-    sizes = IslandSizes(plan, run.program, cluster) if island else None
-    findings = _static_findings(plan, run, cluster, sizes)
-    if sizes and link:
-        findings["link"] = island_times.predict_times(sizes, max(plan.num_workers, 2), link, step_time)
-    if not island and not exchange_only and plan.num_workers > 1:
-        findings["sent"] = _sent_bytes(run, has_data=not is_builtin)
+    report_settings(plan, task, run.program.shapes.params, num_steps=plan.steps)
+    findings = static_findings(plan, run, cluster)
+    if not exchange_only and plan.num_workers > 1:
+        findings["sent"] = _sent_bytes(run, has_data=not tasks.get_task_kind(plan).has_named_data)
     if plan.link is not None:
         processes.say(
             "note: `train` chooses the exchange for --link by timing a step; this is the config's own exchange"
         )
-    if not island:
-        suggest_link_flag(plan, task, cluster.num_hosts)
-    if step_time is not None and is_builtin:
+    suggest_link_flag(plan, task, cluster.num_hosts)
+    if step_time is not None:
         findings["input"] = cores_for_input(plan, task.train_data, run.devices, step_time)
     refusal = None
     try:
@@ -128,43 +100,65 @@ def preflight(
             verdicts.require_room_for_state(bytes_per_chip((run.state, run.frozen)), cluster)
         findings["exchange"] = run.compile_exchange()
         if not exchange_only:
-            findings |= run.compile_phases(sizes)
-            _warn_of_waits(findings["step"]["overlap"])
+            findings |= run.compile_phases()
+            warn_of_waits(findings["step"]["overlap"])
         verdict = verdicts.judge(findings, plan, task, cluster)
     except DoesNotFit as error:
         refusal = str(error)
         verdict = verdicts.refusal(refusal, plan, task, cluster)
-    if sizes:
-        findings |= storage.estimate_for_island(run, sizes, is_offloaded=findings.get("is_offloaded", True))
-    else:
-        findings |= storage.estimate_for_mesh(run, cluster)
-    findings["save_seconds"] = findings["checkpoint_bytes"] / (1e6 * storage_mb_per_s)
-    findings |= verdicts.with_host(verdict, findings["host_bytes"], host_memory_gib and host_memory_gib * GIB)._asdict()
+    findings = conclude(findings | storage.estimate_for_mesh(run, cluster), verdict, host_memory_gib, storage_mb_per_s)
     if refusal is not None:
         raise DoesNotFit(f"{refusal}\n{as_table(findings)}", findings)
     return findings
 
 
+def conclude(
+    findings: dict[str, Any], verdict: verdicts.Verdict, host_memory_gib: float | None, storage_mb_per_s: float
+) -> dict[str, Any]:
+    """Complete the findings by the time of a save, and by the verdict on devices and hosts."""
+    verdict = verdicts.with_host(verdict, findings["host_bytes"], host_memory_gib and host_memory_gib * GIB)
+    return findings | {"save_seconds": findings["checkpoint_bytes"] / (1e6 * storage_mb_per_s)} | verdict._asdict()
+
+
 def make_abstract_run(config: ConfigDict, devices: list[jax.Device]) -> AbstractRun:
     """Return the programs that `train` would run on these devices, without compiling them."""
-    return _plan_run(make_request(with_arguments(config)), devices, is_island=False)[0]
+    return _plan_run(make_request(with_arguments(config)), devices)[0]
 
 
-def _plan_run(config: Plan, devices: list[jax.Device], *, is_island: bool) -> tuple[AbstractRun, Plan, Cluster]:
+def _plan_run(config: Plan, devices: list[jax.Device]) -> tuple[AbstractRun, Plan, Cluster]:
     """Choose the settings that training would use on these devices, and build the run from shapes alone."""
-    if is_island:
-        check_island_settings(with_optimizer(config, num_workers=1))
-    else:
-        devices = usable_devices(config, devices)
-    cluster = summarize_devices(devices, available_memory(devices[0]), is_island=is_island)
+    devices = usable_devices(config, devices)
+    cluster = make_cluster(devices)
     config, task, _ = resolve(config, cluster, None)
-    num_steps = (
-        (config.steps or 1000) if tasks.get_task_kind(config).has_named_data else count_steps(config, task.train_data)
-    )
-    return AbstractRun(config, task, devices, num_steps=num_steps, is_island=is_island), config, cluster
+    return AbstractRun(config, task, devices, num_steps=assume_steps(config, task)), config, cluster
 
 
-def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
+def make_cluster(devices: Sequence[jax.Device]) -> Cluster:
+    """Summarize real or compile-only devices, with the memory that a run could use."""
+    return summarize_devices(devices, available_memory(devices[0]))
+
+
+def assume_steps(config: Plan, task: Task) -> int:
+    """Return the run's length, or any length if that depends on a named data set, which is not read."""
+    if tasks.get_task_kind(config).has_named_data:
+        return config.steps or 1000
+    return count_steps(config, task.train_data)
+
+
+def check_numbers(step_time: float | None, host_memory_gib: float | None, storage_mb_per_s: float) -> None:
+    """Raise `ValueError` for a number that is not positive."""
+    require_positive("--step_time", "seconds", step_time)
+    require_positive("--host_memory_gib", "GiB", host_memory_gib)
+    require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
+
+
+def check_step_time(config: Plan, step_time: float | None, timed: str) -> None:
+    """Raise `ValueError` for a `step_time` with data whose input pipeline cannot be `timed`."""
+    if step_time is not None and not tasks.get_task_kind(config).has_named_data:
+        raise ValueError(f"--step_time must be left out with --task or --data, got {step_time}: it times {timed}.")
+
+
+def warn_of_waits(overlap: dict[str, Any] | None) -> None:
     """Warn if the compiled step's own collectives may have to wait for messages between workers."""
     if overlap and overlap["queued"]:
         processes.say(
@@ -178,31 +172,19 @@ def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
         )
 
 
-def _require_positive(flag: str, unit: str, value: float | None) -> None:
+def require_positive(flag: str, unit: str, value: float | None) -> None:
+    """Raise `ValueError` unless a flag's value is None, or positive and finite."""
     if value is not None and not 0 < value < math.inf:
         raise ValueError(f"{flag} must be a positive number of {unit}, got {value}.")
 
 
-def _link_of_island(config: Plan, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
-    """Parse --link and --round_trip_ms into an island's network link, or return None without one."""
-    if not is_island or config.link is None:
-        if round_trip_ms is not None:
-            raise ValueError(f"--round_trip_ms must come with --island and --link, got {round_trip_ms} without them.")
-        return None
-    link = parse_link(config.link)
-    if link is None:
-        raise ValueError("`--link` must be a rate for `preflight --island`, got auto: write --link=100mbit.")
-    return link._replace(latency=1e-3 * (round_trip_ms or USUAL_ROUND_TRIP_MS) / 2)
-
-
-def _static_findings(config: Plan, run: AbstractRun, cluster: Cluster, island: IslandSizes | None) -> dict[str, Any]:
+def static_findings(config: Plan, run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     """Collect the results that need no compilation: devices, layout and the state's bytes per chip."""
     findings = {
         "devices": cluster.num_devices,
         "platform": cluster.target.platform,
         "device_kind": cluster.device_kind,
         "workers": config.num_workers,
-        "island": cluster.is_island,
         "inside": {name: size for name, size in run.mesh.shape.items() if name != "worker"},
         "layout": {key: config[key] for key in KEYS},
         "memory_bytes_per_chip": cluster.pool_bytes,
@@ -215,10 +197,6 @@ def _static_findings(config: Plan, run: AbstractRun, cluster: Cluster, island: I
         findings["attention"] = model.kernel
     if run.frozen is not None:
         findings["frozen_bytes_per_chip"] = bytes_per_chip(run.frozen)
-    if island:
-        findings["island_bytes_per_chip"] = island.device_bytes(bytes_per_chip(run.state.params), is_offloaded=True)
-    if island and island.outer:
-        findings["outer_state_bytes_per_chip"] = island.outer_state_bytes
     return findings
 
 
@@ -253,40 +231,49 @@ def cores_for_input(config: Plan, dataset: data.Dataset, devices: list[jax.Devic
 
 def devices_of_flags(args: argparse.Namespace, config: Plan) -> list[jax.Device]:
     """The devices that the flags describe. Raises `ValueError` if they ask for more than exist."""
-    num_workers = 1 if args.island else config.num_workers or 1
     return select_devices(
         args.platform,
         args.topology,
         num_slices=args.num_slices,
         num_devices=args.num_devices,
-        num_cpu_devices=num_workers * config.inner.fsdp * config.inner.tensor,
+        num_cpu_devices=(config.num_workers or 1) * config.inner.fsdp * config.inner.tensor,
     )
 
 
 def main(words: Sequence[str]) -> None:
-    """Run `crossover-jax preflight`, print its findings, and exit with code 2 if the run does not fit."""
+    """Run `crossover-jax preflight`."""
     args, config, _ = read_command_line(training.PREFLIGHT, words)
+    print_findings(partial(examine, args, config), as_json=args.json)
+
+
+def examine(args: argparse.Namespace, config: ConfigDict) -> dict[str, Any]:
+    """Call `preflight` as the flags say."""
+    return preflight(
+        config,
+        devices_of_flags(args, freeze(config)),
+        exchange_only=args.exchange_only,
+        step_time=args.step_time,
+        host_memory_gib=args.host_memory_gib,
+        storage_mb_per_s=args.storage_mb_per_s,
+    )
+
+
+def print_findings(
+    find: Callable[[], dict[str, Any]], tabulate: Callable[[dict[str, Any]], str] = as_table, *, as_json: bool
+) -> None:
+    """Print the findings that `find` returns, and exit with code 2 if the run does not fit."""
     try:
         # With --json, the standard output has nothing else.
-        with contextlib.redirect_stdout(sys.stderr if args.json else sys.stdout):
-            findings = preflight(
-                config,
-                devices_of_flags(args, freeze(config)),
-                exchange_only=args.exchange_only,
-                step_time=args.step_time,
-                island=args.island,
-                round_trip_ms=args.round_trip_ms,
-                host_memory_gib=args.host_memory_gib,
-                storage_mb_per_s=args.storage_mb_per_s,
-            )
+        with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
+            findings = find()
     except DoesNotFit as error:
         findings = error.findings
     except (ValueError, RuntimeError, OSError, BucketError, data.DataMissing) as error:
         sys.exit(for_terminal(f"error: {error}"))
-    print(json.dumps(findings) if args.json else as_table(findings), flush=True)
+    print(json.dumps(findings) if as_json else tabulate(findings), flush=True)
     verdict = verdicts.Verdict(**{key: findings[key] for key in verdicts.Verdict._fields})
     if verdict.fits is False:
         print(verdict, file=sys.stderr)
         sys.exit(2)
-    if not args.json:
+    if not as_json:
         print(verdict)

@@ -1,4 +1,4 @@
-"""Manages a run's folder, lock, signals and exit code, for training on a mesh and on islands."""
+"""Manages a run's folder, lock, signals and exit code."""
 
 import contextlib
 import os
@@ -34,11 +34,6 @@ from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.settings.checks import run_identity
 
-
-class Unfinished(RuntimeError):
-    """An island has ended without the training that was asked for. A restart of it alone would not mend that."""
-
-
 INTERRUPTED = 130  # the exit code after Ctrl-C
 # Errors that a user can fix. Any other exception is a bug, and shows its traceback on the terminal too.
 USER_ERRORS = (
@@ -47,7 +42,6 @@ USER_ERRORS = (
     BucketError,
     data.DataMissing,
     Diverged,
-    Unfinished,
     checkpoints.NotSaved,
     report.Unwritten,
     processes.Disagreement,

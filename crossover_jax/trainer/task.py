@@ -88,7 +88,7 @@ class Task:
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
       scores: further metrics for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
       best: the metric or score that selects the best checkpoint. Higher is better; with a leading "-", lower is.
-      classes: the names of the model's outputs, in order. Islands with other ones refuse each other.
+      classes: the names of the model's outputs, in order.
       label: the name of an example's class, or its index in a tuple, by which `config.dataset.partition` splits.
       export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
     """

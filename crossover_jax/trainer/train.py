@@ -340,10 +340,10 @@ class MeshJob:
             row[f"wire_bytes_per_{unit}"] = self.wire_bytes * config.num_workers / (config.batch_size * per_example)
         return row
 
-    def record(self, position: Position) -> dict[str, Any]:
-        """Build the metadata that is saved with a checkpoint."""
+    def checkpoint(self, position: Position, state: TrainState) -> tuple[TrainState, dict[str, Any]]:
+        """Return the state, and the metadata that is saved with it."""
         streams = streams_between_workers(self.config)
-        return {
+        return state, {
             "examples": position.step * self.config.batch_size,
             "rollbacks": self.rollbacks,
             "num_steps": self.num_steps,
@@ -353,9 +353,6 @@ class MeshJob:
             "provenance": self.provenance,
             "model": model_facts(self.task, self.program.algorithm, is_shared_weights=streams and not position.is_last),
         }
-
-    def outer_state(self) -> None:
-        """Return None, because on a mesh DiLoCo's outer state is part of the training state."""
 
 
 class Settled(NamedTuple):
@@ -438,7 +435,7 @@ def check_job(config: Plan, task: Task, workers: Workers) -> CheckedJob:
         num_steps = count_steps(config, task.train_data)
         program = build_program(config, task, workers, num_steps)
         single_replica.check_algorithm(as_json(config), program.algorithm)
-        report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
+        report_settings(config, task, program.shapes.params, num_steps=num_steps)
         schedule = applied_schedule(config, program.shapes.params, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # raises now if no batch can be built
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}

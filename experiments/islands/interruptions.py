@@ -31,13 +31,14 @@ import numpy as np
 from benchmarks.tables import markdown_table
 from crossover_jax import trainer
 from crossover_jax.islands.simulated import Network
+from crossover_jax.islands.trainer.planning.layout import sketch
+from crossover_jax.islands.trainer.planning.resolve import resolve
+from crossover_jax.islands.trainer.program import IslandProgram, make_island_program
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.hardware.cluster import survey
-from crossover_jax.trainer.islands.program import IslandProgram, make_island_program
 from crossover_jax.trainer.settings.request import make_request
-from crossover_jax.trainer.settings.resolve import choose_defaults, resolve
-from crossover_jax.trainer.settings.search import sketch
+from crossover_jax.trainer.settings.resolve import choose_defaults
 from crossover_jax.trainer.tasks.checks import complete_task
 from experiments.islands import non_iid, unequal, virtual_sites
 
@@ -81,7 +82,7 @@ def given(setup: Setup, name: str) -> tuple[ml_collections.ConfigDict, trainer.T
 
 @functools.lru_cache(1)
 def programs_of(setup: Setup) -> list[IslandProgram]:
-    cluster = survey(jax.devices(), is_island=True)
+    cluster = survey(jax.devices())
     programs = []
     for name in NAMES:
         config, task = given(setup, name)

@@ -2,8 +2,8 @@
 
 from collections.abc import Collection
 
-from crossover_jax.trainer.islands.objective import Member, Pace
-from crossover_jax.trainer.islands.sites import Sites
+from crossover_jax.islands.trainer.objective import Member, Pace
+from crossover_jax.islands.trainer.sites import Sites
 
 
 class WeightsOnly(Sites):

@@ -21,6 +21,7 @@ import ml_collections
 import numpy as np
 
 import crossover_jax as cj
+from crossover_jax.islands.trainer.program import make_island_program
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.configs.config import freeze
@@ -28,7 +29,6 @@ from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.classifier import make_evaluate, on_split
 from crossover_jax.trainer.core.program import count_steps, make_program, train_batches
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.tasks.builtin import load_data
 from experiments.islands.virtual import Event, World, distances, train
 from experiments.studies import lm_frontier, workers

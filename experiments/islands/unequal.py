@@ -19,11 +19,11 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.islands.simulated import Network
+from crossover_jax.islands.trainer.program import IslandProgram, Rows, make_island_program
+from crossover_jax.islands.trainer.sites import Sites
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.configs.config import derive, freeze
-from crossover_jax.trainer.islands.program import IslandProgram, Rows, make_island_program
-from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.checks import complete_task
 from crossover_jax.trainer.train import train

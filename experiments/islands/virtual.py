@@ -16,8 +16,8 @@ import optax
 import crossover_jax as cj
 from crossover_jax import islands
 from crossover_jax.islands.simulated import Network, SimulatedIsland, VirtualTime
+from crossover_jax.islands.trainer.program import IslandProgram
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.islands.program import IslandProgram
 
 PyTree = Any
 

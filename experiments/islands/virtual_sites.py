@@ -10,9 +10,9 @@ import numpy as np
 
 from crossover_jax import islands
 from crossover_jax.islands.simulated import Network, SimulatedIsland, VirtualTime
+from crossover_jax.islands.trainer.program import IslandProgram, site_label
+from crossover_jax.islands.trainer.sites import Sites
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.islands.program import IslandProgram, site_label
-from crossover_jax.trainer.islands.sites import Sites
 
 JITTER = 0.05  # of the logarithm of a step's time
 POLL = 0.5  # seconds

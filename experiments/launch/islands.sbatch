@@ -1,1 +1,1 @@
-../../crossover_jax/trainer/launch/templates/islands.sbatch
+../../crossover_jax/islands/launch/templates/islands.sbatch

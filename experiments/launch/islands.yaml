@@ -1,1 +1,1 @@
-../../crossover_jax/trainer/launch/templates/islands.yaml
+../../crossover_jax/islands/launch/templates/islands.yaml

@@ -1,1 +1,1 @@
-../../crossover_jax/trainer/launch/templates/spot.sh
+../../crossover_jax/islands/launch/templates/spot.sh

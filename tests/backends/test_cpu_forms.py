@@ -11,7 +11,6 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.backends.cpu_forms import all_finite, concatenate, unpack
 from crossover_jax.commands.device_checks import _largest_errors
-from crossover_jax.islands.gossip.reference import max_magnitude
 from tests.backends.test_gpu_overlap import compiled_for
 from tests.gpus import all_reduce_operations
 
@@ -61,10 +60,9 @@ def test_a_nan_in_a_large_leaf_reaches_no_worker(num_devices):
 
 
 @pytest.mark.full_compilation
-def test_islands_and_the_doctor_see_a_nan_in_a_large_leaf():
+def test_the_doctor_sees_a_nan_in_a_large_leaf():
     values = np.ones((2, 30_000), np.float32)
     values[1, 777] = np.nan
-    assert np.isnan(max_magnitude([values]))
     np.testing.assert_array_equal(jax.jit(_largest_errors)(values, np.zeros_like(values)), values.max(1))
 
 

@@ -89,7 +89,10 @@ def test_the_version(capsys):
         (["--steps=3"], "error: '--steps=3' is not a command; `crossover-jax --help` lists them."),
         (["doctor", "--fast"], "error: unrecognized arguments: --fast; --help tells more."),
         (["doctor", "--worker=2"], "error: unrecognized arguments: --worker=2; did you mean --workers?"),
-        (["islands", "r", "--json=ja"], "error: argument --json: must be True or False, got 'ja'; --help tells more."),
+        (
+            ["doctor", "--distributed=ja"],
+            "error: argument --distributed: must be True or False, got 'ja'; --help tells more.",
+        ),
         (["launch-files"], "error: the following arguments are required: DIR; --help tells more."),
     ],
 )
@@ -137,33 +140,6 @@ def test_examples_parse_and_every_flag_has_both_spellings(command):
             assert (parsed[-1] if flag.nargs or flag.is_repeated else parsed) == flag.type(value)
 
 
-@pytest.mark.parametrize(
-    ("line", "expected"),
-    [
-        ("", {"found": None, "plain_text": False, "overrides": [], "bind": None}),
-        ("--found --plain-text --pace-ms 3", {"found": True, "plain_text": True, "pace_ms": 3.0}),
-        ("--nofound --plain_text --noplain-text", {"found": False, "plain_text": False}),
-        ("--found=True --plain-text=false", {"found": True, "plain_text": False}),
-        ("--step-log=~/a-b --workdir=gs://b/a-b", {"step_log": "/home/a-b", "workdir": "gs://b/a-b"}),
-        ("--allow-config-change=a_b,c", {"allow_config_change": ["a_b", "c"]}),
-        (
-            "--config.b -1 --lr 2 --config lm --config.a --config.b=x=y --noconfig.c",
-            {
-                "config": "lm",
-                "overrides": [
-                    *[("--config.b", "-1"), ("--lr", "2"), ("--config.a", None)],
-                    *[("--config.b", "x=y"), ("--config.c", "false")],
-                ],
-            },
-        ),
-    ],
-)
-def test_the_forms_of_a_flag(line, expected, monkeypatch):
-    monkeypatch.setenv("HOME", "/home")
-    args = parse(training.ISLAND, ["--name=a", *line.split()])
-    assert {name: getattr(args, name) for name in expected} == expected
-
-
 def test_a_switch_leaves_the_next_word_to_others():
     assert parse(tools.EXPORT, ["--merge", "run", "out"]).workdir == "run"
     assert parse(tools.LAUNCH, ["--shrink", "--", "--shrink"]).train_flags == ["--shrink"]
@@ -203,8 +179,7 @@ def test_files_are_written_below_the_home_and_into_folders_that_are_missing(tmp_
     monkeypatch.setattr(doctor, "examine", lambda *args: None)
     assert main(["describe", "ring", "--workers=4", "--plot=~/a/b/ring.svg"]) == 0
     assert main(["doctor", "--out=~/c/d/doctor.json"]) == 0
-    assert main(["islands", "keys", "~/e/keys", "a"]) == 0
-    for name in ("a/b/ring.svg", "c/d/doctor.json", "e/keys/a.key"):
+    for name in ("a/b/ring.svg", "c/d/doctor.json"):
         assert (tmp_path / name).stat().st_size > 0
     assert not (tmp_path / "~").exists()
 

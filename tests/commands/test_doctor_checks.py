@@ -17,13 +17,11 @@ from crossover_jax.commands.checks import (
     decoder,
     hosts,
     machine,
-    outer_step,
     overlapped_step,
     step_times,
     training,
 )
-from crossover_jax.exchange import in_memory, lowering, quantized_allreduce, signs
-from crossover_jax.islands.outer import arithmetic
+from crossover_jax.exchange import in_memory, lowering, quantized_allreduce
 from tests.gpus import gpu_devices
 from tests.launches import compile_and_read_launches, hides_its_only_message
 
@@ -136,33 +134,6 @@ def test_a_single_device_finds_a_wrong_permutation(monkeypatch):
     assert not any("allreduce" in fault for fault in faults)
 
 
-# The islands' outer step
-
-
-@pytest.mark.slow
-@pytest.mark.full_compilation
-def test_the_outer_step_has_the_cpu_s_bits_if_devices_do_not_divide_the_parts():
-    assert outer_step.check(jax.devices()[:3]) == ("ok", "the CPU's bits in 98,304 weights", "")
-
-
-def test_one_wrong_code_is_found_although_the_cpu_has_it_too(monkeypatch):
-    packed = signs.packed
-    monkeypatch.setattr(signs, "packed", lambda x, *rest: packed(x.at[7].set(x[7] ^ 1), *rest))
-    outcome = outer_step.check(jax.devices()[:2])
-    assert (outcome.result, outcome.found) == ("FAILED", "wrong codes or arithmetic")
-    assert outcome.cause.startswith("8 of 65,536 weights")  # one in each of the four parts of two segments
-
-
-def test_a_device_that_rounds_otherwise_is_found(monkeypatch):
-    pinned = arithmetic._prevent_fma
-    monkeypatch.setattr(
-        arithmetic, "_prevent_fma", lambda x: pinned(x) if jax.sharding.get_abstract_mesh().empty else x
-    )
-    outcome = outer_step.check(jax.devices()[:2])
-    assert outcome.result == "FAILED"
-    assert "differ from the CPU's, so islands would part" in outcome.cause
-
-
 # The machine
 
 
@@ -240,12 +211,6 @@ def traced_programs(devices):
     model = step_times.make_model(sharded, 64, "gpu")._replace(micro_batches=4)
     for name, algorithm in step_times.make_algorithms(model).items():
         yield f"timed: {name}", trace_sharded_step(model, algorithm)
-    inputs, sharding = outer_step.make_inputs(len(devices)), outer_step.make_sharding(devices)
-    programs = outer_step.Programs(outer_step.make_segmentation(inputs), outer_step.SETTINGS, (sharding,))
-    traced = programs.traced([jax.ShapeDtypeStruct(inputs.slow.shape, jnp.float32, sharding=sharding)], donate=True)
-    yield from ((name, traced[name]) for name in ("read", "encode", "step", "write"))
-    rows = [x.update(sharding=programs.sharding) for x in traced["read"].out_info]
-    yield "begin", programs.begin.trace(rows, rows)
 
 
 @pytest.mark.gpus

@@ -17,6 +17,7 @@ from crossover_jax.commands.checks.outcome import Outcome
 from crossover_jax.trainer import resume_check
 from crossover_jax.trainer.launch.job import free_port
 from tests import extras
+from tests.cases import where_installed
 
 CHECKS = [
     "devices",
@@ -26,7 +27,7 @@ CHECKS = [
     "training by AllReduce",
     "training by Crossover",
     "training by streamed diloco",
-    "islands' outer step",
+    *where_installed(["islands' outer step"]),
     "save and resume",
 ]
 RELEASED_KEYS = {"title", "platform", "hosts", "workers", "link", "exchanges", "beside"}
@@ -123,11 +124,13 @@ def test_it_passes_with_the_library_alone(devices, processes, library_alone, sta
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "check", "said"),
-    [
-        (WRONG_PERMUTATION, "exchanges", r"`crossover` is 0\.\d+ off its matrices at worker [01]"),
-        (WRONG_CODE, "islands' outer step", r"\d+ of 131,072 weights are up to"),
-    ],
-    ids=["permutation", "code"],
+    where_installed(
+        [
+            (WRONG_PERMUTATION, "exchanges", r"`crossover` is 0\.\d+ off its matrices at worker [01]"),
+            (WRONG_CODE, "islands' outer step", r"\d+ of 131,072 weights are up to"),
+        ]
+    ),
+    ids=where_installed(["permutation", "islands' code"]),
 )
 def test_a_fault_fails_its_check(fault, check, said, library_alone, start):
     before = fault + ONLY_THESE_CHECKS.format(names=["devices", "exchanges", "islands' outer step"])

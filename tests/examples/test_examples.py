@@ -7,6 +7,7 @@ So the tests can restore the original program, and one worker must compute the s
 import functools
 import io
 import pathlib
+import pkgutil
 import re
 from contextlib import redirect_stdout
 
@@ -14,12 +15,11 @@ import jax
 import numpy as np
 import pytest
 
-from crossover_jax import islands
 from crossover_jax.exchange.rounds import Rounds
-from tests.cases import slow_except
+from tests.cases import slow_except, where_installed
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-NAMES = [path.stem for path in sorted((ROOT / "examples").glob("*.py"))]
+NAMES = where_installed(path.stem for path in sorted((ROOT / "examples").glob("*.py")))
 STEPS = {"islands": 150}  # default 4; exchanges in the background take time
 ALONE = {  # further changes that make one worker plain optax
     "outer_steps": ("outer_optimizer = .*", "outer_optimizer = None  # new"),  # else the one worker takes outer steps
@@ -105,10 +105,12 @@ def test_workers_exchange(name, monkeypatch):
     together = apart(ran(name)[1])
     monkeypatch.setattr(Rounds, "at_steps", lambda self, tree, steps: tree)
     monkeypatch.setattr(Rounds, "computes_change", lambda self, tree: False)  # or overlap would bypass `at_steps`
-    exchange = islands.Island.exchange
-    monkeypatch.setattr(
-        islands.Island, "exchange", lambda self, params, state: exchange(self, params, state) and params
-    )
+    if name == "islands":
+        exchange = pkgutil.resolve_name("crossover_jax.islands:Island.exchange")
+        monkeypatch.setattr(
+            "crossover_jax.islands.Island.exchange",
+            lambda self, params, state: exchange(self, params, state) and params,
+        )
     assert together < 0.8 * apart(run(source_of(name), name)[1])
 
 

@@ -11,6 +11,7 @@ from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands import NoState, static
 from crossover_jax.islands.gossip.ledger import Arrival
 from crossover_jax.islands.gossip.payload import Payload
+from crossover_jax.islands.gossip.reference import max_magnitude
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from tests.islands.helpers import run
 
@@ -90,3 +91,10 @@ def test_a_seeded_reference_may_differ_in_its_last_bits_but_not_in_its_seed_or_s
     others = np.nextafter(first, np.inf), np.random.default_rng(1).permutation(first), 2 * first
     own, *bases = (Payload(first, whole(), "int8", x, is_seeded=True).layout.base for x in (first, *others))
     assert [base == own for base in bases] == [True, False, False]
+
+
+@pytest.mark.full_compilation
+def test_a_nan_in_a_large_leaf_is_seen():
+    values = np.ones((2, 30_000), np.float32)
+    values[1, 777] = np.nan
+    assert np.isnan(max_magnitude([values]))

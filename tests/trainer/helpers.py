@@ -40,11 +40,11 @@ def read_rows(workdir):
     return [json.loads(line, parse_constant=refuse) for line in (workdir / "metrics.jsonl").read_text().splitlines()]
 
 
-def read_scalars(workdir):
+def read_scalars(workdir, tags=TAGS):
     """Read a run's TensorBoard scalars as {(name, step): value}. Each must be in a group."""
     (path,) = workdir.glob("events.out.tfevents.*")
     events = [Event.FromString(record) for record in read_tfrecord(path)]
-    names = {tag: name for name, tag in TAGS.items()}
+    names = {tag: name for name, tag in tags.items()}
     found = {(value.tag, event.step): value.simple_value for event in events for value in event.summary.value}
     assert all("/" in tag for tag, _ in found)
     return {(names.get(tag, tag), step): value for (tag, step), value in found.items()}

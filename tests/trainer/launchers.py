@@ -13,7 +13,7 @@ import zipfile
 
 import yaml
 
-from crossover_jax.trainer.launch.files import TEMPLATES
+from crossover_jax.trainer.launch.files import TEMPLATES, available
 
 ROOT = pathlib.Path(__file__).parents[2]
 CACHE = {"JAX_COMPILATION_CACHE_DIR", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"}
@@ -100,7 +100,7 @@ def parse_flag_values(args):
 
 def read_sbatch_options(file="slurm.sbatch"):
     """Parse a file's #SBATCH options up to its first command, as sbatch does."""
-    before, _ = (TEMPLATES / file).read_text().split("\nset ", 1)
+    before, _ = available()[file].read_text().split("\nset ", 1)
     return dict(re.findall(r"^#SBATCH --([\w-]+)=?(\S*)$", before, re.MULTILINE))
 
 
@@ -118,14 +118,14 @@ def slurm_island(stub, number=3, *more, code=0, **variables):
     env = {"SLURM_JOB_ID": "4245", "SLURM_ARRAY_JOB_ID": "4242", "SLURM_ARRAY_TASK_ID": str(number)}
     env |= {"SLURM_ARRAY_TASK_COUNT": "8", "SLURMD_NODENAME": "node007", "SLURM_SUBMIT_DIR": str(stub)}
     env |= {"SLURM_CPUS_PER_TASK": "64", "SRUN_ENDS": str(code), "KEYS": "/shared/keys"}
-    return run_with_stubs(stub, ["bash", TEMPLATES / "islands.sbatch", *more], SUBMITTED | env | variables, code)
+    return run_with_stubs(stub, ["bash", available()["islands.sbatch"], *more], SUBMITTED | env | variables, code)
 
 
 # Kubernetes
 
 
 def load_manifests(name):
-    text = (TEMPLATES / name).read_text()
+    text = available()[name].read_text()
     text = text.replace("${IMAGE}", "an/image").replace("${CLAIM}", "a-claim").replace("${RUN}", "a-run")
     return list(yaml.safe_load_all(text))
 

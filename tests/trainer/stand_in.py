@@ -23,10 +23,10 @@ for _ in range(15000):  # not for ever, should the launcher forget this process
 sys.exit(99)
 """
 LAUNCHER = """
-import signal, sys
-from crossover_jax.trainer.launch import local
+import importlib, signal, sys
+launcher = importlib.import_module(sys.argv.pop(1))
 signal.signal(signal.SIGINT, signal.default_int_handler)  # which a shell's background job ignores
-sys.exit(local.main(sys.argv[2:], program=[sys.executable, "-S", "-c", sys.argv[1]]))
+sys.exit(launcher.main(sys.argv[2:], program=[sys.executable, "-S", "-c", sys.argv[1]]))
 """
 
 
@@ -34,9 +34,9 @@ def program(source):
     return [sys.executable, "-S", "-c", source]
 
 
-def start_launcher(source, arguments):
+def start_launcher(source, arguments, launcher="crossover_jax.trainer.launch.local"):
     """Start the launcher in a subprocess, with the Python code `source` in place of the trainer."""
-    line = [sys.executable, "-c", LAUNCHER, source, *arguments]
+    line = [sys.executable, "-c", LAUNCHER, launcher, source, *arguments]
     return subprocess.Popen(line, cwd=pathlib.Path(__file__).parents[2], stderr=subprocess.PIPE, text=True)
 
 

@@ -12,21 +12,22 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
+from crossover_jax.__main__ import main
 from crossover_jax._base.leaves import flatten
 from crossover_jax.migrations.first_config import migrate_first_config
 from crossover_jax.migrations.states import migrate_state
-from crossover_jax.trainer import checkpoints, data, export
+from crossover_jax.trainer import checkpoints, data
 from crossover_jax.trainer.checkpoints.reading import record_digest
 from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.settings.checks import as_json, check_settings, config_of
-from tests.cases import slow_except
+from tests.cases import slow_except, where_installed
 from tests.released import make, states
 from tests.released.archives import unpack_archive
 from tests.released.make import by_name, by_plain_orbax
 
 ROOT = pathlib.Path(__file__).parents[2]
-RUNS = list(make.COMMANDS)
+RUNS = where_installed(make.COMMANDS)
 RUN = pathlib.Path("run")
 
 
@@ -205,23 +206,10 @@ def test_a_simulated_run_of_the_first_version_goes_on_in_two_processes(unpack):
     assert rows()[-1]["eval/mean/loss"] == pytest.approx(expected["eval/mean/loss"], rel=1e-3)
 
 
-@pytest.mark.usefixtures("compiled_alike")
-def test_an_island_goes_on_with_its_roster(unpack):
-    step = unpack("0.2-island")
-    before = rows()
-    clock = checkpoints.read_metadata(RUN, step)["clock"]
-    run_command("island", *make.COMMANDS["0.2-island"].split()[2:])
-    assert rows()[: len(before)] == before
-    record = checkpoints.read_metadata(RUN, checkpoints.steps(RUN)[-1])
-    assert record["examples"] == 20 * 64
-    assert clock.items() <= record["clock"].items()  # the examples of its earlier life still count
-    assert rows()[len(before)]["step"] > step
-
-
-@pytest.mark.parametrize("name", slow_except(RUNS, "0.1-text", "0.2-island"))
+@pytest.mark.parametrize("name", slow_except(RUNS, *where_installed(["0.1-text", "0.2-island"])))
 def test_it_exports_the_mean_of_its_workers(name, unpack):
     step = unpack(name)
-    export.main(["run", "again", f"--step={step}", "--batch_norm=average"])
+    main(["export", "run", "again", f"--step={step}", "--batch_norm=average"])
     model = by_plain_orbax(pathlib.Path("again/model"))
     state = by_plain_orbax(RUN / f"checkpoints/{step}/state")
     assert model.keys() == {key for key in state if not key.startswith("algorithm/")}
@@ -240,7 +228,7 @@ def test_it_exports_without_its_data(name, unpack, capsys):
     step = unpack(name)
     pathlib.Path("data").unlink()
     pathlib.Path("text.txt").unlink()
-    export.main(["run", "again", f"--step={step}"])
+    main(["export", "run", "again", f"--step={step}"])
     assert "exported without its data" in capsys.readouterr().out
     state = by_plain_orbax(RUN / f"checkpoints/{step}/state")
     for key, leaf in by_plain_orbax(pathlib.Path("again/model")).items():
@@ -250,7 +238,8 @@ def test_it_exports_without_its_data(name, unpack, capsys):
 @pytest.mark.parametrize("name", RUNS)
 def test_it_reports(name, unpack):
     unpack(name)
-    page = report_page.page([report_page.read_run(RUN, name)])
+    assert main(["report", "run"]) == 0
+    page = (RUN / "report.html").read_text()
     assert "adamw" in page
     last = rows()[-1]
     if name.endswith("text"):

@@ -13,22 +13,23 @@ import pytest
 import safetensors.numpy
 
 import crossover_jax as cj
+from crossover_jax import trainer
 from crossover_jax.__main__ import main
-from crossover_jax.trainer import checkpoints, export
-from crossover_jax.trainer.checkpoints import outer_state, single_replica, stored_run
+from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer.checkpoints import single_replica, stored_run
 from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.core.algorithms import has_default_gossip
 from crossover_jax.trainer.core.program import build_program
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
-from tests.cases import slow_except
+from tests.cases import slow_except, where_installed
 from tests.released import make, sources
 from tests.released.archives import unpack_archive
 from tests.trainer.helpers import read_rows
 
 ROOT = pathlib.Path(__file__).parents[2]
-RUNS = list(make.ON_FILES)
+RUNS = where_installed(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 MISREAD = ["0.3-lora-by-path", "0.3-deep", "0.4-misread", "0.11-misread"]  # today's reader reads their files otherwise
 REFUSED = ["0.3-refused", "0.5-writes"]
@@ -131,16 +132,20 @@ def as_default_gossip(stored, prefix):
 @pytest.mark.parametrize(
     "name",
     slow_except(
-        [name for name in RUNS if name not in REFUSED],
-        *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-island", "0.7-roles", "0.8-stream"),
+        [name for name in ON_A_MESH if name not in REFUSED],
+        *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.7-roles", "0.8-stream"),
         *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream", "0.13-adamw"),
     ),
 )
 def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
+    check_leaves(name, record)
+
+
+def check_leaves(name, record, stored_like=lambda record, shapes: shapes):
     config = stored_run.rebuild_config(record, trust_code=True)
     program = build_program(config, stored_run.make_task(config), record.num_workers, 1)
     mesh = cj.make_mesh(record.num_workers, devices=jax.devices()[: record.num_workers])
-    like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, mesh))
+    like = stored_like(record, cj.abstract_copies(program.shapes, mesh))
     if record.single_replica:
         like = single_replica.abstract_replica(like)
     state = checkpoints.restore(RUN, record, like)
@@ -260,7 +265,7 @@ def test_a_task_whose_writes_were_dropped_goes_on_from_its_export(name, record):
     refused = train("--allow_config_change=data,task")
     assert "export the run and begin a new one from that" in refused.stderr
     assert stored_files() == files
-    export.export("run", "again", trust_code=True)
+    trainer.export("run", "again", trust_code=True)
     pathlib.Path("from_export.py").write_text(FROM_EXPORT)
     main(["train", "--task=from_export.py", "--workdir=new", "--num_workers=2", "--steps=1"])
     assert read_rows(pathlib.Path("new"))[0]["train/loss"] == pytest.approx(loss, rel=0.2)  # of another batch
@@ -293,38 +298,6 @@ def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name,
     np.testing.assert_equal(params, expected)
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize(("name", "lacks_an_island"), [("0.3-island", False), ("0.6-island", True)])
-def test_an_island_goes_on_to_its_end(name, lacks_an_island, record, capfd):
-    before = read_rows(RUN)
-    resume(name, record, exit_code=int(lacks_an_island))
-    assert ("only 1 of the 2 islands have joined" in capfd.readouterr().err) == lacks_an_island
-    assert read_rows(RUN)[: len(before)] == before
-    assert newest_record().examples == 10 * record.run_config["batch_size"]
-    assert record.island.clock.items() <= newest_record().island.clock.items()  # its earlier life still counts
-
-
-@pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize(
-    ("name", "small_weight"),
-    [
-        pytest.param("0.4-weighted-island", 2 * 128, marks=pytest.mark.slow),
-        ("0.7-diloco-island", 128),
-        pytest.param("0.8-diloco-island", 128, marks=pytest.mark.slow),
-    ],
-)
-def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, small_weight, record):
-    before = read_rows(RUN)
-    resume(name, record)
-    assert read_rows(RUN)[: len(before)] == before
-    assert record.island.clock.keys() < newest_record().island.clock.keys()
-    assert newest_record().mean_of == ["a", "b"]
-    export.export("run", "again", trust_code=True)
-    slope = arrays_in(pathlib.Path("again"))["params/slope"].sum()
-    assert slope == pytest.approx((768 - small_weight) / (768 + small_weight), abs=0.1)  # 0 if the sites were equal
-
-
 def arrays_in(folder):
     if (folder / "model").is_dir():
         return make.by_plain_orbax(folder / "model")
@@ -338,14 +311,14 @@ def arrays_in(folder):
         [name for name in RUNS if name not in MISREAD + REFUSED],
         "0.3-differences",
         "0.3-task",
-        "0.3-island",
+        *where_installed(["0.3-island"]),
         "0.4-nf4",
         "0.5-nnx",
         "0.7-stream",
     ),
 )
 def test_it_exports_what_that_version_did(name, record):
-    figures = export.export("run", "again", step=record.step, trust_code=True)
+    figures = trainer.export("run", "again", step=record.step, trust_code=True)
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     assert arrays.keys() == expected.keys()
     # Versions before 0.6 kept recomputed BatchNorm statistics even where the workers' average is better.
@@ -367,25 +340,17 @@ def test_it_exports_what_that_version_did(name, record):
         assert figures.loss == pytest.approx(loss, abs=2e-4)
 
 
-@pytest.mark.parametrize("name", ["0.6-island"])
-def test_an_island_without_the_last_mean_is_exported_only_by_its_step(name, record):
-    with pytest.raises(ValueError, match=f"missed the end of its run.*--step={record.step} "):
-        export.export("run", "again")
-    assert_exports_the_mean(record)
-    assert "The own model of one island" in pathlib.Path("again/README.md").read_text()
-
-
 @pytest.mark.parametrize("name", ["0.5-lora"])
 def test_another_chat_template_is_exported_only_if_that_is_allowed(name, record):
     (pathlib.Path(record.config["model.name"]) / "chat_template.jinja").write_text("{{ messages[0]['content'] }}")
     with pytest.raises(ValueError, match="--allow_config_change=tokenizer"):
-        export.export("run", "again", evaluate="no")
+        trainer.export("run", "again", evaluate="no")
     assert main(["export", "run", "again", "--evaluate=no", "--allow_config_change=tokenizer"]) in (0, None)
 
 
 def assert_exports_the_mean(record):
     """Export the run, and compare its weights with those that its own version exported."""
-    export.export("run", "again", step=record.step, trust_code=True)
+    trainer.export("run", "again", step=record.step, trust_code=True)
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     names = [name for name in expected if not name.startswith("model_state/")]  # BatchNorm's are not recalibrated
     assert names

@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from crossover_jax._base.host import cpu_device
 from crossover_jax._base.leaves import widened
 from crossover_jax.exchange.wire import BLOCK, MAX_INTEGER, Wire
+from crossover_jax.islands.host import cpu_device
 from crossover_jax.islands.protocol.layout import Segment
 from crossover_jax.islands.transfer import shards
 from crossover_jax.islands.transfer.boxes import Box

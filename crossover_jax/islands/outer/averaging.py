@@ -14,6 +14,7 @@ from jax import lax
 from crossover_jax._base.host import on_host
 from crossover_jax.exchange import changes
 from crossover_jax.exchange.changes import Codec
+from crossover_jax.islands.host import cpu_device
 from crossover_jax.islands.outer.coding import join_buckets
 from crossover_jax.islands.outer.segments import Segmentation
 
@@ -33,11 +34,11 @@ class Averaging:
 
     def __init__(self, segmentation: Segmentation, has_error: bool):
         self.message_bytes = segmentation.message_bytes
-        self.largest: Callable[[np.ndarray, int], np.ndarray] = on_host(jax.jit(segmentation.codec.largest))
+        self.largest: Callable[[np.ndarray, int], np.ndarray] = on_host(jax.jit(segmentation.codec.largest), cpu_device)
         self._codec = segmentation.codec
         self._residual_codec = segmentation.residual_codec
         self._has_error = has_error
-        self._average_on_host = on_host(jax.jit(self._average))
+        self._average_on_host = on_host(jax.jit(self._average), cpu_device)
 
     def average(self, messages: Sequence[np.ndarray], shares: Sequence[float], row: int, factor: float) -> Average:
         """Return the encoded sum of the pseudo-gradients times their shares, which may add up to less than 1."""

@@ -157,15 +157,3 @@ def warn_of_unread_examples(
             f"--config.steps={enough} in place of any epochs, with "
             f"--allow_config_change={','.join(dict.fromkeys([*start.changed, *LENGTH_KEYS]))}, trains every one."
         )
-
-
-def warn_of_new_site_data(start: Start) -> None:
-    """Warn that an island which resumes with changed data may leave out new examples.
-
-    How many steps an island has left depends on its peers, so its unread examples cannot be counted.
-    """
-    if "data" in start.changed:
-        processes.say(
-            "WARNING: this island's data have changed, and it goes on in the middle of their new order. Each new "
-            "example is sure to be trained only if two more epochs follow: raise `config.epochs` on all islands."
-        )

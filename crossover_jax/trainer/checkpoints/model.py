@@ -10,7 +10,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, user_code
-from crossover_jax.trainer.checkpoints import Damaged, outer_state, parts, single_replica
+from crossover_jax.trainer.checkpoints import Damaged, parts, single_replica
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.checkpoints.conversion import start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
@@ -85,7 +85,7 @@ def open_stored_models(workdir: RunPath, record: Record, config: Plan, task: Tas
         )
     if record.single_replica:
         return StoredModels(leaves, num_workers, shapes)
-    if record.model.is_params or record.island:  # the stored parameters are the model itself
+    if record.model.is_params or record.written_by:  # the stored parameters are the model itself
         return StoredModels(leaves, num_workers, shapes, takes_shared_weights=record.model.is_shared_weights)
     is_built_in = not user_code.is_user_code(config.algorithm)
     if is_built_in and user_code.is_user_code(config.optimizer):
@@ -107,15 +107,23 @@ def _open_leaves(workdir: RunPath, record: Record) -> tuple[Record, StoredLeaves
 
 
 @changes.scope()
-def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
-    """Restore and verify a whole checkpoint on one device. Raises `ValueError` and `Damaged`."""
+def restore(
+    workdir: RunPath,
+    step: str,
+    data_dir: str | None = None,
+    stored_like: Callable[[Record, TrainState], Any] = lambda record, shapes: shapes,
+) -> Restored:
+    """Restore and verify a whole checkpoint on one device. Raises `ValueError` and `Damaged`.
+
+    `stored_like` gives the shapes of a checkpoint that holds more than the training state.
+    """
 
     def read(number: int) -> Restored:
         record = checkpoints.load_record(workdir, number)
         config = rebuild_config(record, data_dir=data_dir)
         task = task_with_data(record, config)
         program = build_program(config, task, record.num_workers, 1)
-        like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record.num_workers))
+        like = stored_like(record, cj.abstract_copies(program.shapes, record.num_workers))
         if record.single_replica:
             like = single_replica.abstract_replica(cj.abstract_copies(program.shapes, 1))
         state = checkpoints.restore(workdir, record, like, None if task.pretrained is None else task.pretrained.params)
@@ -123,7 +131,6 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
         state = checkpoints.migrate(record, state, like)
         if record.single_replica:
             state = start_workers(state, record.config, record.config, program, record.num_workers)
-        state, _ = outer_state.split(record, state)
         return Restored(
             checkpoints.read_metadata(workdir, number), config, task.train_data, task.eval_data, program, state
         )

@@ -29,7 +29,7 @@ def omitted_leaves(record: Record, previous: Record | None, num_bytes: int) -> l
     """Return the names of the leaves that this checkpoint need not store, given the `previous` checkpoint's record."""
     if record.hosts is not None:  # so a host that is new at step 0 begins with its own workers, and not with a peer's
         return list(record.leaves) if record.step == 0 else []
-    if num_bytes < LARGE or record.island:  # an island's initial state may come from a peer
+    if num_bytes < LARGE or record.written_by:  # only `train` is known to begin from a state that it can make again
         return []
     if record.step == 0 and record.model.is_known:
         return list(record.leaves)

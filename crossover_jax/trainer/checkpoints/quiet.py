@@ -17,7 +17,7 @@ def silence_orbax() -> None:
     changes.undo_later(silence_orbax.cache_clear)
     _add_filter(absl.logging.get_absl_handler(), lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
     for name in ("asyncio", "concurrent.futures"):
-        _add_filter(logging.getLogger(name), _is_not_about_orbax)  # an island's network logs there too
+        _add_filter(logging.getLogger(name), _is_not_about_orbax)  # other users of asyncio log there too
     changes.ignore_warnings("coroutine .* was never awaited", RuntimeWarning)
     previous_hook = sys.unraisablehook
 

@@ -1,9 +1,8 @@
 """Decides where a run starts: from a new state, or from its newest undamaged checkpoint.
 
 `first_or_restored` checks that the config may resume the checkpoint, reads the state, and converts it if the algorithm
-or the number of workers has changed. `restore_island` is its counterpart for islands. `was` holds the checkpoint's
-settings and `now` the current ones, by dotted key. Their extra key "data" lists the digests of the data, separated by
-commas, with the evaluation data last.
+or the number of workers has changed. `was` holds the checkpoint's settings and `now` the current ones, by dotted key.
+Their extra key "data" lists the digests of the data, separated by commas, with the evaluation data last.
 """
 
 import contextlib
@@ -14,9 +13,8 @@ from typing import Any, NamedTuple
 import jax
 
 import crossover_jax as cj
-from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, parts, single_replica
+from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, parts, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.project import find_shadowed_task
@@ -57,13 +55,9 @@ class Start(NamedTuple):
     best: Best | None = None
     window: dict[str, Any] | None = None  # the training metrics accumulated since the last logged step
     is_evaluation_due: bool = False  # SIGTERM interrupted the evaluation at `step`, so it must be repeated
-    clock: dict[str, float] | None = None  # an island's saved progress counters
-    # The steps of an island's checkpoints if all are damaged. They are moved aside once the island has a state.
-    damaged: Sequence[int] = ()
     changed: Sequence[str] = ()  # the keys that differ from the checkpoint's, among them "data" and "task"
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
-    outer_state: OuterState | None = None  # of an island that takes outer steps
     record: Record | None = None  # of the checkpoint
     shadowed_task: str | None = None  # the file of the run's task, if this start has imported another of that name
 
@@ -110,26 +104,17 @@ def first_or_restored(
         return _initialize_new_run(program, workers)
     _warn_of_differences(now, provenance, record)
     state = _convert_state(state, record, now, program, workers, resume)
-    return Start(
-        state,
-        step=record.step,
-        rollbacks=record.rollbacks,
-        best=record.best if _has_same_eval_data(record, provenance["data"]) else None,
-        window=record.log,
-        is_evaluation_due=record.evaluation_due,
-        changed=_changed_keys(_settings_of(record), now),
-        fingerprint=record.fingerprint,
-        history=record.history if _has_same_eval_data(record, provenance["data"]) else None,
-        record=record,
-        shadowed_task=None if "task" in resume.allow else find_shadowed_task(record.project, config.task),
-    )
+    shadowed_task = None if "task" in resume.allow else find_shadowed_task(record.project, config.task)
+    return start_at(record, state, now)._replace(shadowed_task=shadowed_task)
 
 
 def check_record(workdir: RunPath, record: Record, now: dict[str, Any], resume: Resume) -> None:
     """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
-    if record.island:
-        raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-    check_config(_settings_of(record), now, resume, given=record.given_values)
+    if record.written_by:
+        raise ValueError(
+            f"`workdir` must hold a run of `train`, got {workdir}, {record.written_by}'s: name another one."
+        )
+    check_config(settings_of(record), now, resume, given=record.given_values)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:
@@ -138,42 +123,20 @@ def _initialize_new_run(program: Program, workers: Workers) -> Start:
     return Start(state)
 
 
-def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainState, resume: Resume) -> Start:
-    """Restore an island's newest undamaged checkpoint, or else start from `first`, which may be abstract.
-
-    `described` is what the island records as its config. All its processes must call this. Damaged checkpoints are set
-    aside if an older one is whole. Raises `ValueError` if the checkpoint was made with another config.
-    """
-    now = described["given"] | {"data": described["data"]}
-
-    def restore_target(record: Record) -> Any:
-        if record.island is None:
-            raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
-        check_config(_settings_of(record), now, resume, resizes=False)
-        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
-        return outer_state.stored_like(record, shapes)
-
-    newest, damaged = read_newest(workdir, restore_target)
-    if newest is None:
-        return Start(first, damaged=list(damaged))
-    checkpoints.set_aside(workdir, list(damaged))
-    record, state = newest
-    assert state is not None  # islands omit nothing
-    state, saved_outer_state = outer_state.split(record, state)
-    is_evaluation_due = record.evaluation_due
+def start_at(record: Record, state: TrainState, now: dict[str, Any]) -> Start:
+    """Return the position at which a run with the settings `now` goes on from a checkpoint."""
+    is_comparable = _has_same_eval_data(record, now["data"])
     return Start(
         state,
-        # A peer's state may replace this one, and then needs a checkpoint number that is still free.
-        step=record.step + 1,
-        best=record.best if _has_same_eval_data(record, described["data"]) else None,
-        window=record.log if is_evaluation_due else None,
-        is_evaluation_due=is_evaluation_due,
-        clock=record.island.clock if record.island else None,
-        outer_state=saved_outer_state,
-        record=record,
-        changed=_changed_keys(_settings_of(record), now),
+        step=record.step,
+        rollbacks=record.rollbacks,
+        best=record.best if is_comparable else None,
+        window=record.log,
+        is_evaluation_due=record.evaluation_due,
+        changed=_changed_keys(settings_of(record), now),
         fingerprint=record.fingerprint,
-        history=record.history if _has_same_eval_data(record, described["data"]) else None,
+        history=record.history if is_comparable else None,
+        record=record,
     )
 
 
@@ -181,7 +144,7 @@ def _convert_state(
     state: TrainState, record: Record, now: dict[str, Any], program: Program, workers: Workers, resume: Resume
 ) -> TrainState:
     """Convert a restored state to this run's algorithm and number of workers. Its arrays may be deleted."""
-    was = complete_recorded_values(_settings_of(record))
+    was = complete_recorded_values(settings_of(record))
     old = record.num_workers
     new = now["num_workers"]
     is_replica = record.single_replica
@@ -223,7 +186,8 @@ def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
     return describe(state) == describe(other)
 
 
-def _settings_of(record: Record) -> dict[str, Any]:
+def settings_of(record: Record) -> dict[str, Any]:
+    """Return the settings of a checkpoint's run, with the digests of its data."""
     return record.run_config | {"data": record.data}
 
 
@@ -281,8 +245,8 @@ def read(
 
 def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record: Record) -> None:
     """Report the settings and versions that have changed since the checkpoint, and so may change the results."""
-    was = complete_recorded_values(_settings_of(record))
-    changed = _changed_keys(_settings_of(record), now)
+    was = complete_recorded_values(settings_of(record))
+    changed = _changed_keys(settings_of(record), now)
     for key in changed:
         effect = ": the schedule of the learning rate changes from here on" if key.startswith(SCHEDULE_KEYS) else ""
         processes.say(f"{key} is {now.get(key)}, and was {was.get(key)}{effect}")
@@ -333,8 +297,8 @@ def check_config(
 ) -> None:
     """Raise `ValueError` if the config differs from the checkpoint's in keys that `resume` does not allow.
 
-    `resizes` says that the checkpoint holds all workers, so changing their number needs `resume.matrix`. It is False
-    for an island. `given` are the values that the user had set, if these are known.
+    `resizes` says that the checkpoint holds all workers, so changing their number needs `resume.matrix`. `given` are
+    the values that the user had set, if these are known.
 
     >>> check_config({"seed": 0, "on_nan": "stop"}, {"seed": 1, "on_nan": "rollback"}, Resume(allow=["seed"]))
     >>> check_config({"seed": 0}, {"seed": 1}, Resume())
@@ -377,7 +341,7 @@ def stored_shapes(record: Record, config: Plan, program: Program, workers: Worke
     """Return the shapes that the checkpoint must have, placed on this run's devices."""
     old = record.num_workers
     new = config.num_workers
-    shapes = find_earlier_shapes(complete_recorded_values(_settings_of(record)), config, program)
+    shapes = find_earlier_shapes(complete_recorded_values(settings_of(record)), config, program)
     if shapes is None and not record.single_replica:
         return _abstract_state(old, new, program, workers)
     shapes = shapes or program.shapes

@@ -23,14 +23,14 @@ def missing_folders(workdir: str | os.PathLike) -> list[pathlib.Path]:
 
 
 @contextlib.contextmanager
-def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
+def removed_if_refused(new_folders: list[pathlib.Path], mistakes: tuple[type[Exception], ...] = ()) -> Iterator[None]:
     """Remove a run's newly created folders if the block raises a user error.
 
     A run of several processes keeps them, because its logs tell which process failed.
     """
     try:
         yield
-    except USER_ERRORS:
+    except (*USER_ERRORS, *mistakes):
         if new_folders and jax.process_count() == 1:
             with contextlib.suppress(OSError):  # another run has taken the folder, or one above it
                 _remove(*new_folders)

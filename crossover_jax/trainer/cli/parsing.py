@@ -1,4 +1,4 @@
-"""Reads the command line of `train`, `island`, `inspect` and `preflight`, and loads the config that it describes."""
+"""Reads the command line of `train`, `inspect` and `preflight`, and loads the config that it describes."""
 
 import argparse
 import contextlib
@@ -34,12 +34,13 @@ class CommandLine(NamedTuple):
     config_name: str  # without folder and file extension
 
 
-def read_command_line(command: Command, words: Sequence[str]) -> CommandLine:
+def read_command_line(command: Command, words: Sequence[str], dry_run_advice: str = "") -> CommandLine:
     """Parse a command's flags, set up logging and load the config. Exits with one line and code 1 on a mistake.
 
-    For `train`, the run in --workdir supplies the settings that the flags leave out.
+    For `train`, the run in --workdir supplies the settings that the flags leave out. Other commands refuse
+    --dry_run, and add `dry_run_advice` to that error.
     """
-    args = _parse_beside_train(command, list(expand_flagfiles(words)))
+    args = _parse_beside_train(command, list(expand_flagfiles(words)), dry_run_advice)
     absl.flags.FLAGS.mark_as_parsed()  # absl's logging, orbax and grain read absl flags of their own
     logging.use_absl_handler()
     logging.set_verbosity(logging.WARNING if args.verbosity is None else args.verbosity)
@@ -90,14 +91,14 @@ def join_processes(args: argparse.Namespace, before_start: Callable[[], object] 
     processes.compile_alike_on_cpus()
 
 
-def _parse_beside_train(command: Command, words: Sequence[str]) -> argparse.Namespace:
+def _parse_beside_train(command: Command, words: Sequence[str], dry_run_advice: str) -> argparse.Namespace:
     """Parse a command's flags and those of `train`, so that one list serves all commands. Warns of unread ones."""
     own = {flag.name for flag in command.flags}
     unread = [flag._replace(default=None) for flag in training.TRAIN.flags if flag.name not in own]
     args = parse_flags(command._replace(flags=(*command.flags, *unread)), words, _fail)
-    # This must be an error: after a mere warning, an island would start training.
+    # This must be an error: after a mere warning, a command might start training.
     if args.dry_run and command is not training.TRAIN:
-        _fail("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")
+        _fail(f"error: --dry_run must be given to `train`{dry_run_advice}.")
     for flag in unread:
         if getattr(args, flag.name.removeprefix("--")) is not None:
             print(f"WARNING: {flag.name} has no effect: `{command.name}` does not read it.", file=sys.stderr)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
 from crossover_jax.migrations.configs import migrate_origins
 from crossover_jax.trainer import checkpoints, processes, tasks, user_code
@@ -36,7 +37,8 @@ from crossover_jax.trainer.settings.origins import list_given_values
 from crossover_jax.trainer.sweep.plan import PLAN
 
 SUBJECT_KEYS = ("task", "model.name", "dataset.name")
-RESULTS = (METRICS, CONFIG, PLAN, "roster")  # a folder with one of these holds a run, an export, a sweep or islands
+# A folder with one of these holds a run, an export, a sweep, or the results of an extension.
+RESULTS = (METRICS, CONFIG, PLAN, *(name for extension in INSTALLED for name in extension.results))
 
 
 class StoredCommand(NamedTuple):

@@ -51,11 +51,12 @@ class Key:
       takes_none: whether a run may have the value None.
       is_size: whether a request may have None, which the trainer then replaces by a number.
       is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
+      is_placeholder: whether new runs replace the default as a rule, so that another stored value is no news.
       on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
       is_layout: whether a resume on other devices chooses it anew.
       is_exchange: whether --link chooses it.
-      scope: where the value may differ. "host": between hosts. "site": between islands. "run": nowhere, and an island
-        that joins copies it. "terms": nowhere, and islands that differ refuse to connect.
+      scope: what the value describes. "host": one host, so hosts may differ. "site": the devices, files or logs of the
+        place where a command runs. "run": the training itself.
     """
 
     name: str
@@ -68,10 +69,11 @@ class Key:
     takes_none: bool = False
     is_size: bool = False
     is_open: bool = False
+    is_placeholder: bool = False
     on_resume: Literal["same", "free", "resize"] = "same"
     is_layout: bool = False
     is_exchange: bool = False
-    scope: Literal["host", "site", "run", "terms"] = "run"
+    scope: Literal["host", "site", "run"] = "run"
 
     @property
     def is_optional(self) -> bool:

@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.exchange.all_to_all import COLLECTIVES
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, GRADIENT_WIRES, WIRES
-from crossover_jax.trainer.configs.declaration import ABSENT, Check, Reader, one_of
+from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, one_of
 from crossover_jax.trainer.configs.section import Basis, Options, Section, Setting, group, key, list_keys
 
 COUNT = Check("at least 1", lambda value: value >= 1)
@@ -28,17 +29,9 @@ BELOW_1 = Check("at least 0 and below 1", lambda value: 0 <= value < 1)
 PART = Check("above 0 and below 1", lambda value: 0 < value < 1)
 WIRE = one_of(*WIRES)
 
-# The keys that islands can fit to their data, and that `config.fitted` may therefore list.
-SITE_RECIPE = ("dataset.sequence", "batch_size")  # each island has values of its own
-RUN_RECIPE = ("epochs", "round_up_steps", "schedule.warmup")
 NORM = "model.options.norm"
 REMAT = "model.options.remat"
 RATE = "schedule.learning_rate"
-NOTHING_FITTED = "none"
-FITTED_KEYS = Check(
-    f"{NOTHING_FITTED}, or some of {','.join((*SITE_RECIPE, *RUN_RECIPE, NORM))}",
-    lambda text: text == NOTHING_FITTED or set(text.split(",")) <= {*SITE_RECIPE, *RUN_RECIPE, NORM},
-)
 
 # Conditions for `read_by`. Setting a key whose condition is not met is a warning, or an error if the condition is
 # strict.
@@ -64,8 +57,6 @@ ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda acti
 WITH_DELTAS = ("crossover", "crossover_overlap", "multi_gossip", "outer")  # these read the key `relative`
 RELATIVE = _strict(f"the algorithm {' or '.join(WITH_DELTAS)}", "algorithm", lambda name: name in WITH_DELTAS)
 DEFAULT_GOSSIP = Reader("the algorithm crossover_overlap", "algorithm", lambda name: name == "crossover_overlap")
-MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
-ISLANDS = Reader("an island", "is_island")
 PEERS = Reader("a run of several workers", "has_peers")
 NO_STEPS = Reader("a run with --config.steps=None", "steps", lambda steps: steps is None)
 NO_EVAL_DATA = Reader("a run without --eval_data", "dataset.eval_data", lambda path: path is None)
@@ -82,7 +73,6 @@ ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
 STREAMED = Reader("a run with --config.diloco.stream=True", "diloco.stream")
 DURING = _strict("a run with --config.crossover.during=True", "crossover.during")
 GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
-DELTAS = Reader("a run of `train`, or an island with `config.crossover.wire`,", "can_send_deltas")
 BATCH_NORM = Reader("a model with BatchNorm", "model.options.norm", lambda norm: norm == "batch")
 MATRICES = Reader("a model with matrices or filters", "has_matrices")
 
@@ -131,7 +121,7 @@ class Checkpoint(Section):
     single_replica: bool = _of_site(
         False,
         "store only the workers' mean, which is as small as AllReduce's checkpoint; resuming is then not exact",
-        read_by=(CHECKPOINTS, MESH),
+        read_by=(CHECKPOINTS,),
         is_open=True,
     )
 
@@ -187,7 +177,6 @@ class DatasetKeys(Section):
         "iid",
         "dirichlet and by_label give each worker a fixed share of the examples, by their classes",
         one_of("iid", "dirichlet", "by_label"),
-        (MESH,),
     )
     alpha: float = key(0.1, "Dirichlet concentration: the smaller, the fewer classes per worker", SCALE, (DIRICHLET,))
     augment: bool = key(False, "random shifts or crops, and flips, for longer runs", read_by=(NO_TEXT, AUGMENTS))
@@ -308,28 +297,26 @@ class Muon(Section):
 
 class AllReduce(Section):
     wire: str | None = _exchange(None, "the dtype of messages; None: float32", one_of(*GRADIENT_WIRES))
-    overlap: bool = _exchange(
-        False, "average the gradients during the last backward pass", read_by=(MESH,), on_resume="free"
-    )
+    overlap: bool = _exchange(False, "average the gradients during the last backward pass", on_resume="free")
 
 
 class Crossover(Section):
-    peers: int = _exchange(1, "workers that get each segment at once", COUNT, (MESH,))
-    pool: str = key("latin", "the kind of permutations", one_of("latin", "balanced", "derangements"), (MESH,))
-    pool_size: int | None = key(None, "rounds in the pool; None: depends on the number of workers", COUNT, (MESH,))
+    peers: int = _exchange(1, "workers that get each segment at once", COUNT)
+    pool: str = key("latin", "the kind of permutations", one_of("latin", "balanced", "derangements"))
+    pool_size: int | None = key(None, "rounds in the pool; None: depends on the number of workers", COUNT)
     cut: str = key("size", "rows cuts every large leaf by rows", one_of("size", "rows"))
     segments: int | None = _exchange(None, "equal parts of the model; None: one per round of the pool (rows: 8)", COUNT)
-    seed: int = _seed(read_by=(MESH,))
+    seed: int = _seed()
     wire: str | None = _wire(is_exchange=True, scope="terms")
-    stream: int = _exchange(1, "4: each step sends a quarter of the model", COUNT, (MESH,))
-    in_flight: int | None = key(None, "messages in flight at once; None: all, on CPU hosts one", COUNT, (MESH,))
+    stream: int = _exchange(1, "4: each step sends a quarter of the model", COUNT)
+    in_flight: int | None = key(None, "messages in flight at once; None: all, on CPU hosts one", COUNT)
     local_steps: int = _exchange(1, "optimizer steps per exchange", COUNT)
     rounds: int = _rounds(is_exchange=True)
-    momentum_rounds: int | None = _exchange(None, "exchanges of the momentum; None: it stays local", COUNT, (MESH,))
-    renew_every: int | None = key(None, "steps per reference, from which deltas are sent; None: off", COUNT, (MESH,))
-    during: bool = _during(read_by=(MESH,), is_exchange=True)
-    ahead: bool = _exchange(False, "send the parameters plus a prediction of the update", read_by=(MESH, DURING))
-    all_pairs: bool = _all_pairs(read_by=(MESH, DURING))
+    momentum_rounds: int | None = _exchange(None, "exchanges of the momentum; None: it stays local", COUNT)
+    renew_every: int | None = key(None, "steps per reference, from which deltas are sent; None: off", COUNT)
+    during: bool = _during(is_exchange=True)
+    ahead: bool = _exchange(False, "send the parameters plus a prediction of the update", read_by=(DURING,))
+    all_pairs: bool = _all_pairs(read_by=(DURING,))
 
 
 class CrossoverOverlap(Section):
@@ -406,11 +393,6 @@ class Diloco(Section):
     wire: str = key("int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES))
     error_decay: float = key(0.9, "the share of the quantization error that is sent later; 0: none", FRACTION)
     refuse_outliers: bool = _open(True, "leave out changes whose norm is far above the others'")
-    offload: bool | None = _of_site(
-        None,
-        "keep an island's outer state in its hosts' memory; None: if the compiled step leaves no room for it",
-        read_by=(ISLANDS,),
-    )
 
 
 class Noloco(Section):
@@ -454,35 +436,28 @@ class Plan(Section):
     )
     inner: Inner = group(Inner)
     batch_size: int = key(256, "of all workers together; None: chosen", COUNT, is_size=True)
-    period: int = key(1, "steps per compiled call; logs, checkpoints and SIGTERM come between calls", COUNT, (MESH,))
+    period: int = key(1, "steps per compiled call; logs, checkpoints and SIGTERM come between calls", COUNT)
     micro_batches: int = _size(1, "steps of gradient accumulation; None: 2,048 tokens per device")
     label_smoothing: float = key(0.0, "probability that is spread evenly over the other classes", BELOW_1)
     epochs: float = key(10.0, "length of the run, unless you set `steps`", FACTOR, (NO_STEPS,))
     steps: int | None = key(None, "length of the run; None: from `epochs`", COUNT)
     round_up_steps: bool = _open(
-        False, "fill up the last partial batch of `epochs`, and train it; chosen for your own data", read_by=(NO_STEPS,)
-    )
-    fitted: str = _free(
-        NOTHING_FITTED,
-        "the keys that islands fit to their sites, with commas; a new run takes those that you have not set",
-        FITTED_KEYS,
-        (ISLANDS,),
-        is_open=True,
+        False,
+        "fill up the last partial batch of `epochs`, and train it; chosen for your own data",
+        read_by=(NO_STEPS,),
+        is_placeholder=True,
     )
     log_every: int = key(20, "steps between logged metrics, and between checks for NaN", COUNT, scope="site")
     eval_every: float = _open(1.0, "epochs; less if `early_stopping` could not act otherwise", POSITIVE)
-    min_evaluations: int | None = key(
-        None, "lower `eval_every` until the run has so many, as sweeps do", COUNT, (MESH,)
-    )
+    min_evaluations: int | None = key(None, "lower `eval_every` until the run has so many, as sweeps do", COUNT)
     eval_workers: bool = _free(
         True,
         "also score each worker's own model, which costs `num_workers` times as much",
-        read_by=(MESH._replace(is_strict=False),),
     )
     sample_eval_workers: bool = _free(
         True,
         "before the last evaluation, estimate the workers' own scores from a sample",
-        read_by=(MESH._replace(is_strict=False), Reader("a run with `config.eval_workers`", "eval_workers")),
+        read_by=(Reader("a run with `config.eval_workers`", "eval_workers"),),
         is_open=True,
     )
     eval_batch_size: int = _size(1024, "on a mesh, a multiple of the number of devices; None: 2,048 tokens for each")
@@ -490,11 +465,10 @@ class Plan(Section):
         "stop",
         "rollback returns to the last checkpoint, with the data in another order",
         one_of("stop", "rollback"),
-        (MESH,),
     )
     max_rollbacks: int = _free(2, "how often `on_nan` may go back", NOT_NEGATIVE, (ROLLBACKS,))
     early_stopping: int | None = _free(
-        None, "end after so many evaluations in a row without a new best score; None: never", COUNT, (MESH,)
+        None, "end after so many evaluations in a row without a new best score; None: never", COUNT
     )
     checkpoint: Checkpoint = group(Checkpoint)
 
@@ -543,33 +517,24 @@ class Plan(Section):
     algorithm_options: Options = group(
         Options, help="keyword arguments of your own algorithm: --config.algorithm_options.strength=0.5"
     )
-    weighting: str = _open(
-        "data",
-        "of islands with different data: every example alike, equal sites, or by their speed",
-        one_of("data", "equal", "speed"),
-        (ISLANDS,),
-        scope="terms",
-    )
-    link: str | None = key(
-        None, "--link: a worker's bandwidth, 100mbit or auto; it chooses the exchange", read_by=(MESH,)
-    )
+    link: str | None = key(None, "--link: a worker's bandwidth, 100mbit or auto; it chooses the exchange")
     relative: bool | None = _exchange(
         None,
         "send weight deltas; None: if fine-tuning quantizes messages; False also turns off the default gossip's codes",
-        read_by=(RELATIVE, PEERS, DELTAS),
+        read_by=(RELATIVE, PEERS),
     )
     mean_rank: int | None = _exchange(
         None,
         "directions of each matrix that all workers average exactly; None: chosen; 0: gossip without any all-reduce",
         NOT_NEGATIVE,
-        (MESH, PEERS, Reader("an algorithm other than allreduce", "algorithm", lambda name: name != "allreduce")),
+        (PEERS, Reader("an algorithm other than allreduce", "algorithm", lambda name: name != "allreduce")),
         follows=("algorithm",),
         is_open=True,
     )
     overlap: bool = _exchange(
         True,
         "False: the default gossip, or what --link chooses, follows the update and hides nothing behind compute",
-        read_by=(MESH, PEERS, DEFAULT_GOSSIP),
+        read_by=(PEERS, DEFAULT_GOSSIP),
         follows=("algorithm",),
         is_open=True,
     )
@@ -588,7 +553,16 @@ class Plan(Section):
     des_loc: DesLoc = _algorithm(DesLoc)
 
 
-KEYS = {declared.name: declared for declared in list_keys(Plan)}
+def _declare_keys() -> dict[str, Key]:
+    """Return the keys of `Plan`, and those of the extensions. A plan has the latter as items, not as attributes."""
+    keys = {declared.name: declared for declared in list_keys(Plan)}
+    for extension in INSTALLED:
+        keys = extension.read(extension.keys).extend(keys)
+    return keys
+
+
+KEYS = _declare_keys()
+ADDED_KEYS = {name for extension in INSTALLED for name in extension.key_names}
 # The sections of the reference, by their first keys.
 _TITLES = {"seed": "General", "dataset.name": "Data", "model.name": "Model", RATE: "Schedule"}
 _TITLES |= {"optimizer": "Optimizers", "algorithm": "Algorithms"}

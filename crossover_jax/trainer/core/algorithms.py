@@ -26,7 +26,7 @@ from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
-from crossover_jax.trainer.configs.keys import WITH_DELTAS, Plan
+from crossover_jax.trainer.configs.keys import ADDED_KEYS, WITH_DELTAS, Plan
 from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.definitions import (
     NO_OPTIMIZER,
@@ -60,7 +60,7 @@ def make_algorithm(
     `task` tells whether training begins from given weights. Raises `ValueError` if the keys of the algorithm's group do
     not fit together.
     """
-    options = dict(algorithm_keys(config))
+    options = {name: x for name, x in algorithm_keys(config).items() if f"{config.algorithm}.{name}" not in ADDED_KEYS}
     if user_code.is_user_code(config.algorithm):
         options = config.algorithm_options.to_dict()
     if config.algorithm == "diloco" and task is not None:
@@ -413,7 +413,6 @@ def _diloco(
 ) -> cj.Algorithm:
     """Build DiLoCo with its Nesterov outer optimizer from the keys of `config.diloco`."""
     del num_workers, params
-    keys.pop("offload", None)  # only islands read it
     outer_optimizer = optax.sgd(learning_rate, momentum=momentum or None, nesterov=True)
     if keys["stream"] and keys["delay"] >= keys["every"]:
         raise ValueError(

@@ -54,8 +54,8 @@ class OptimizerDefinition:
     Attributes:
       build: `build(learning_rate, **keys)`, or `build(learning_rate, num_workers, **keys)`.
       needs_schedule: whether `build` also takes `scheduled`, which makes the run's schedule for any peak.
-      divisor: the quantity by which the optimizer normalizes gradients. An island's weight compensates for this
-        normalization. None means that islands cannot use the optimizer.
+      divisor: the quantity by which the optimizer normalizes gradients. None if that is not known, or if a worker
+        cannot run the optimizer alone.
       with_gossip: the optimizer that suits better where workers gossip at every step.
       with_allreduce: the optimizer to use instead under AllReduce, where gradients are already averaged.
       describe: `describe(params, roles=roles, **keys)`, a log line that says which update rule each parameter gets.

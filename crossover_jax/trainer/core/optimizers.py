@@ -60,7 +60,7 @@ def make_optimizer(
 
 
 def optimizer_at(config: Plan, rate: ScalarOrSchedule, roles: Roles | None = None) -> optax.GradientTransformation:
-    """Build the optimizer of `make_optimizer` for an island, which cannot all-reduce, at a given learning rate.
+    """Build the optimizer of `make_optimizer` for a worker that cannot all-reduce, at a given learning rate.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
     an optimizer that needs that schedule, as LARS does for its weight decay.

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 from crossover_jax.trainer.configs.section import Anchor
 from crossover_jax.trainer.files.paths import RunPath
 
-T = TypeVar("T", "ModelFacts", "IslandRecord", "Record")
+T = TypeVar("T", "ModelFacts", "Record")
 
 
 class Best(NamedTuple):
@@ -38,21 +38,6 @@ class ModelFacts(NamedTuple):
     roles: Mapping[str, Any] = {}
 
 
-class IslandRecord(NamedTuple):
-    """What only an island records."""
-
-    clock: dict[str, float]  # the examples of each island
-    members: Sequence[str] = ()
-    mean_of: list[str] | None = None  # the islands that have ended with the same model
-    shortfall: str | None = None  # what the last model lacks of the training that was asked for
-    sent_bytes: Mapping[str, float] = {}
-    is_pooled_length: bool = False
-    local_batch_size: int | None = None
-    sites: Mapping[str, Any] = {}
-    trained: float = 0.0
-    outer_state: dict[str, Any] | None = None
-
-
 class Project(NamedTuple):
     """Where a run was started. `checkpoints/project.py` finds its files by this."""
 
@@ -64,7 +49,7 @@ class Project(NamedTuple):
 class Record(NamedTuple):
     """A checkpoint's metadata. That of an export has only the fields up to `fingerprint`."""
 
-    config: dict[str, Any]  # of the program that wrote it, by dotted keys; an island's is that of a single worker
+    config: dict[str, Any]  # of the program that wrote it, by dotted keys
     run_config: dict[str, Any]  # of the whole run
     data: str  # the digests of frozen weights, training data and evaluation data, separated by commas
     step: int = 0
@@ -74,7 +59,8 @@ class Record(NamedTuple):
     project: Project = Project()
     location: RunPath | None = None  # the run's folder from which this was read; it is not stored
     model: ModelFacts = ModelFacts()
-    island: IslandRecord | None = None
+    written_by: str | None = None  # in words, if a loop other than that of `train` wrote it
+    extras: Mapping[str, Any] = {}  # the entries that only that loop knows
     num_workers: int = 1
     examples: int = 0
     rollbacks: int = 0
@@ -103,14 +89,9 @@ class Record(NamedTuple):
         """Whether no model but the averaged one can be read from this folder."""
         return self.single_replica or self.hosts is not None
 
-    @property
-    def mean_of(self) -> Sequence[str]:
-        """The islands that have ended with this model."""
-        return (self.island.mean_of or ()) if self.island else ()
-
     def for_export(self) -> dict[str, Any]:
         """Return the JSON that an export keeps of how it was trained."""
-        config = self.config | ({"given": self.run_config} if self.island else {}) | {"data": self.data}
+        config = self.config | ({"given": self.run_config} if self.written_by else {}) | {"data": self.data}
         return {"config": config, "step": self.step, "provenance": self.provenance, "fingerprint": self.fingerprint}
 
 
@@ -127,7 +108,7 @@ def parse_record(metadata: Mapping[str, Any]) -> Record:
         project=Project(**metadata.get("project", {})),
         location=None,
         model=_take_fields(ModelFacts, metadata.get("model", {"is_known": False})),
-        island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
+        extras={name: metadata[name] for name in metadata.keys() - Record._fields if "written_by" in metadata},
         anchor=metadata.get("anchor") and Anchor(*metadata["anchor"]),
         best=metadata.get("best") and Best(*metadata["best"]),
         hosts=metadata.get("hosts") and Hosts(*metadata["hosts"]),

@@ -27,7 +27,6 @@ class Cluster(NamedTuple):
     num_hosts: int
     devices_per_host: int
     pool_bytes: int | None  # size of JAX's smallest per-device memory pool; None if unknown, as on CPUs
-    is_island: bool = False  # these devices form one worker, and the other workers run as separate jobs
     num_slices: int = 1  # of TPUs
 
     @property
@@ -40,34 +39,30 @@ class Cluster(NamedTuple):
         return np.inf if self.pool_bytes is None else memory.USABLE_FRACTION * self.pool_bytes
 
 
-def summarize_devices(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_island: bool = False) -> Cluster:
+def summarize_devices(devices: Sequence[jax.Device], pool_bytes: int | None) -> Cluster:
     """Summarize real or compile-only devices as a `Cluster`, counting each process as a host."""
     first = devices[0]
     num_hosts = len({device.process_index for device in devices})
     slices = {getattr(device, "slice_index", 0) for device in devices if device.platform == "tpu"}
     devices_per_host = len(devices) // num_hosts
-    return Cluster(
-        Target.of(first), first.device_kind, num_hosts, devices_per_host, pool_bytes, is_island, len(slices) or 1
-    )
+    return Cluster(Target.of(first), first.device_kind, num_hosts, devices_per_host, pool_bytes, len(slices) or 1)
 
 
-def gpu_cluster(topology: GpuTopology, *, is_island: bool = False) -> Cluster:
+def gpu_cluster(topology: GpuTopology) -> Cluster:
     """Build the `Cluster` of a GPU topology from the data sheet alone."""
     gpu = GPUS[topology.card]
     major, minor = gpu.compute_capability
     target = Target("gpu", major + minor / 10)
-    return Cluster(
-        target, gpu.device_kind, topology.num_hosts, topology.gpus_per_host, memory.compute_pool_bytes(gpu), is_island
-    )
+    return Cluster(target, gpu.device_kind, topology.num_hosts, topology.gpus_per_host, memory.compute_pool_bytes(gpu))
 
 
-def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster:
+def survey(devices: Sequence[jax.Device]) -> Cluster:
     """Gather the hosts and device memory of the running job into a `Cluster`. All processes must call this."""
     local_devices = [device for device in devices if device.process_index == jax.process_index()]
     pool_bytes = min(memory.memory_stats(device).get("bytes_limit", 0) for device in local_devices)
     # One row per process: its pool size in MiB, then two integers that identify its host.
     reports = processes.fetch(np.array([[pool_bytes // MIB, *_host_identity()]], np.int32))
-    cluster = summarize_devices(devices, int(reports[:, 0].min()) * MIB or None, is_island=is_island)
+    cluster = summarize_devices(devices, int(reports[:, 0].min()) * MIB or None)
     # Without Slurm or MPI, each CPU process simulates a host, as under the `launch` command.
     if cluster.target.platform == "cpu" and not was_launched():
         return cluster

@@ -20,7 +20,7 @@ def require_granted_accelerators() -> None:
     platforms = jax.config.values["jax_platforms"] or jax.config.values["jax_platform_name"] or ""
     if platforms.startswith("cpu"):
         return
-    # ",cpu" was added by importing `islands`, not by the user.
+    # ",cpu" was added by `allow_cpu_backend`, not by the user.
     if platforms == f"{os.environ.get('JAX_PLATFORMS')},cpu":
         platforms = platforms.removesuffix(",cpu")
     grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _describe_grant()

@@ -98,7 +98,7 @@ def bytes_per_chip(tree: PyTree) -> int:
     """Return the size in bytes of one device's shards of a pytree. A leaf without a sharding counts in full."""
     total = 0
     for leaf in jax.tree.leaves(tree):
-        # An island's global parameters are in host memory, without a sharding.
+        # Arrays in host memory have no sharding.
         sharding = getattr(leaf, "sharding", None)
         shape = leaf.shape if sharding is None else sharding.shard_shape(leaf.shape)
         total += math.prod(shape) * leaf.dtype.itemsize

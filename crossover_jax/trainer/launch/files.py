@@ -4,12 +4,15 @@ import os
 import pathlib
 from collections.abc import Iterable
 
+from crossover_jax._base.extensions import INSTALLED
+
 TEMPLATES = pathlib.Path(__file__).parent / "templates"
 
 
-def available() -> list[str]:
-    """List the names of all shipped launch files."""
-    return sorted(path.name for path in TEMPLATES.iterdir() if path.is_file())
+def available() -> dict[str, pathlib.Path]:
+    """Return all shipped launch files, by their names."""
+    folders = [TEMPLATES, *(each.folder / each.launch_files for each in INSTALLED)]
+    return dict(sorted((path.name, path) for folder in folders for path in folder.iterdir() if path.is_file()))
 
 
 def write(directory: str | os.PathLike[str], names: Iterable[str] | None = None) -> list[pathlib.Path]:
@@ -28,7 +31,7 @@ def write(directory: str | os.PathLike[str], names: Iterable[str] | None = None)
     for name in list(names or ()) or known:
         if name not in known:
             raise ValueError(f"the name of a launch file must be one of {', '.join(known)}, got {name!r}.")
-        contents[folder / name] = (TEMPLATES / name).read_bytes()
+        contents[folder / name] = known[name].read_bytes()
 
     changed = [str(path) for path, content in contents.items() if _holds_something_else(path, content)]
     if changed:

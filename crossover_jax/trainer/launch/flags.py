@@ -30,15 +30,6 @@ def find_flag_value(flags: Sequence[str], name: str) -> str | None:
     return found
 
 
-def is_island(flags: Sequence[str]) -> bool:
-    """Return whether the flags are those of the command `island`: --roster, --join or --found.
-
-    >>> is_island(["--found", "--name=a"]), is_island(["--config=lm"])
-    (True, False)
-    """
-    return any(parse_flag_name(word) in ("roster", "join", "found") for word in expand_flagfiles(flags))
-
-
 def replace_flags(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
     """Return the flags with the values in `new` replacing those of the same name.
 

@@ -4,7 +4,8 @@ For a language model, each kind of change yields ever stronger variants of the r
 estimated memory fits is suggested. Other tasks get general advice.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from crossover_jax.commands.plain_flags import format_flag
@@ -16,7 +17,13 @@ from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
 from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, find_card
 from crossover_jax.trainer.hardware.memory import POOL_FRACTION, as_size, is_pool_chosen, pool_fraction
 from crossover_jax.trainer.planning.footprint import Footprint, data_devices, rows_per_device, workers_per_device
-from crossover_jax.trainer.settings.layout import best_layout, fill_default_sizes, planned_language_task
+from crossover_jax.trainer.settings.layout import (
+    Layout,
+    Measure,
+    best_layout,
+    fill_default_sizes,
+    planned_language_task,
+)
 from crossover_jax.trainer.task import Task
 
 SHORTEST_SEQUENCE = 512
@@ -40,6 +47,14 @@ def alternatives(config: Plan, task: Task, cluster: Cluster, needs: dict[str, in
       cluster: the devices on which the run does not fit.
       needs: the compiled bytes per device of each phase, if there are any.
     """
+    suggest = partial(suggest_variants, config, task, cluster, Footprint, best_layout, reopened=["num_workers"])
+    return list_changes(config, cluster, needs, suggest)
+
+
+def list_changes(
+    config: Plan, cluster: Cluster, needs: dict[str, int] | None, suggest: Callable[[int], list[str]]
+) -> list[str]:
+    """List changes for the workers on these devices. For a language model, `suggest(step_bytes)` gives most of them."""
     too_large = [phase for phase, size in (needs or {}).items() if size > cluster.usable_bytes]
     changes = []
     if "evaluation" in too_large and config.eval_batch_size > cluster.num_devices:
@@ -48,7 +63,7 @@ def alternatives(config: Plan, task: Task, cluster: Cluster, needs: dict[str, in
         count = workers_per_device(config, cluster)
         changes.append(f"--num_workers={config.num_workers // count}: a device holds {count} workers")
     if tasks.get_task_kind(config).is_language_model:
-        changes += _suggest_for_language_model(config, task, cluster, (needs or {}).get("step", 0))
+        changes += suggest((needs or {}).get("step", 0))
     elif too_large != ["evaluation"] or not changes:
         changes += _suggest_for_any_task(config, cluster)
     if _has_small_pool(cluster):
@@ -77,32 +92,45 @@ def _suggest_for_any_task(config: Plan, cluster: Cluster) -> list[str]:
     return [*changes, "more devices for each worker, or larger ones"]
 
 
-def _suggest_for_language_model(config: Plan, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
-    """Suggest changes with which a language model's estimated memory fits, preferring another layout."""
+def suggest_variants(
+    config: Plan,
+    task: Task,
+    cluster: Cluster,
+    measure: Measure,
+    find_layout: Callable[[Plan, Task, Cluster], Layout],
+    step_bytes: int,
+    *,
+    reopened: Iterable[str] = (),
+) -> list[str]:
+    """Suggest changes with which a language model's estimated memory fits, preferring another layout.
+
+    `measure` estimates the run as it is, and `find_layout` each variant. Besides sharding and batch sizes, it may
+    choose the `reopened` sizes anew.
+    """
     # Where the compiler has shown the estimate to be too low, scale up the variants' estimates by the same factor.
-    estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
+    estimate = measure(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
     correction = max(1.0, step_bytes / estimate)
 
     def first_that_fits(variants: Iterable[_Variant]) -> list[str]:
         for variant in variants:
-            layout = best_layout(variant.config, variant.task, variant.cluster)
+            layout = find_layout(variant.config, variant.task, variant.cluster)
             size = correction * layout.estimated_bytes
             change = variant.change or _flags_between(config, layout.config)
             if change and size <= variant.cluster.usable_bytes:
                 return [f"{change} (about {as_size(size)})"]
         return []
 
-    base = _Variant("", _reopen_layout(config, cluster), task, cluster)
+    base = _Variant("", _reopen_layout(config, reopened), task, cluster)
     if other_layout := first_that_fits([base]):
         return other_layout
     kinds = (_smaller_states, _shorter_sequences, _larger_cards, _more_devices)
     return [change for kind in kinds for change in first_that_fits(kind(base))]
 
 
-def _reopen_layout(config: Plan, cluster: Cluster) -> Plan:
-    """Return a copy of the config in which the trainer may choose workers, sharding and batch sizes again."""
+def _reopen_layout(config: Plan, sizes: Iterable[str]) -> Plan:
+    """Return a copy of the config in which the trainer may choose sharding, batch sizes and these `sizes` again."""
     layout = {"inner.fsdp": 1, "batch_size": config.batch_size, "micro_batches": None}
-    layout |= {} if cluster.is_island else {"num_workers": None}
+    layout |= dict.fromkeys(sizes)
     return with_settings(config, {key: Setting(value, "preset", is_open=True) for key, value in layout.items()})
 
 
@@ -147,7 +175,7 @@ def _larger_cards(base: _Variant) -> Iterator[_Variant]:
         return
     for card in sorted(GPUS, key=lambda card: GPUS[card].memory_gib):
         topology = GpuTopology(card, cluster.num_hosts, cluster.devices_per_host)
-        larger = gpu_cluster(topology, is_island=cluster.is_island)
+        larger = gpu_cluster(topology)
         if larger.usable_bytes > cluster.usable_bytes:
             yield base._replace(change=f"larger GPUs, {topology}", cluster=larger)
 
@@ -158,7 +186,7 @@ def _more_devices(base: _Variant) -> Iterator[_Variant]:
     card = find_card(cluster.device_kind)
     config = base.config
     # The fewest workers need the least memory per device, so skip the search over other counts.
-    if not cluster.is_island and config.link is None:
+    if config.num_workers is None and config.link is None:
         config = with_values(config, {"num_workers": cluster.num_slices})
     while cluster.num_devices < MOST_DEVICES:
         if cluster.target.platform != "tpu" and cluster.devices_per_host < GPUS_PER_HOST:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from etils import epy
 from jax.sharding import AbstractMesh
 
@@ -17,17 +18,14 @@ from crossover_jax.algorithms.orthogonalization import temporary_bytes
 from crossover_jax.costs.plan import ALL_BYTES
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_keys
-from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import build_program, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.task import Task, Variables, by_name, get_language_model
 
-with epy.lazy_imports():  # most runs need none of them
-    from crossover_jax.trainer.islands import program as island_program
+with epy.lazy_imports():  # most runs do not need it
     from crossover_jax.trainer.models.language import layers
-    from crossover_jax.trainer.planning import island_sizes
 
 
 PyTree = Any
@@ -53,8 +51,6 @@ def is_simulated(config: Plan, cluster: Cluster) -> bool:
 
 
 def workers_per_device(config: Plan, cluster: Cluster) -> int:
-    if cluster.is_island:
-        return 1
     return max(1, config.num_workers // (1 if is_simulated(config, cluster) else cluster.num_devices))
 
 
@@ -62,8 +58,7 @@ def data_devices(config: Plan, cluster: Cluster) -> int:
     """Count a worker's data-parallel devices. `inner.fsdp` must divide their number."""
     if is_simulated(config, cluster):
         return 1
-    num_workers = 1 if cluster.is_island else config.num_workers
-    return max(1, cluster.num_devices // num_workers // config.inner.tensor)
+    return max(1, cluster.num_devices // config.num_workers // config.inner.tensor)
 
 
 def rows_per_device(config: Plan, cluster: Cluster) -> int:
@@ -72,21 +67,18 @@ def rows_per_device(config: Plan, cluster: Cluster) -> int:
 
 
 class Footprint:
-    """Estimates a task's memory per device for any `inner.fsdp` and `micro_batches`."""
+    """Estimates a task's memory per device for any `inner.fsdp` and `micro_batches`.
 
-    def __init__(self, config: Plan, task: Task, cluster: Cluster):
+    An `optimizer` replaces that of the config.
+    """
+
+    def __init__(
+        self, config: Plan, task: Task, cluster: Cluster, optimizer: optax.GradientTransformation | None = None
+    ):
         self._config = config
         self._task = task
         self._cluster = cluster
-        self.island: island_sizes.IslandSizes | None = None
-        if cluster.is_island:
-            optimizer = make_optimizer(config, num_steps=1000, roles=task.roles)
-            self._program = build_program(
-                island_program.single_island_config(config), task, 1, num_steps=1000, optimizer=optimizer
-            )
-            self.island = island_sizes.IslandSizes(config, self._program, cluster)
-        else:
-            self._program = build_program(config, task, config.num_workers, num_steps=1000)
+        self._program = build_program(config, task, config.num_workers, num_steps=1000, optimizer=optimizer)
         self._held: dict[int, ResidentBytes] = {}
 
     def held(self, fsdp: int) -> ResidentBytes:
@@ -111,7 +103,7 @@ class Footprint:
     def estimate(self, fsdp: int, micro_batches: int) -> float:
         """Estimate the peak bytes per device during the run.
 
-        An island's outer state is not counted. Activations are counted only for language models.
+        Activations are counted only for language models.
         """
         config = self._config
         held = self.held(fsdp)
@@ -124,16 +116,14 @@ class Footprint:
             backward += workers_per_device(config, self._cluster) * per_worker + self._saved_bytes(micro_batches)
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
                 backward += held.parameters
-        if config.num_workers > 1 and not self._cluster.is_island:
+        if config.num_workers > 1:
             backward += _models_in_flight(config, self._cluster) * held.parameters
         # Temporary model copies: the update plus outgoing and incoming messages, or the models of an evaluation.
-        num_copies = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
+        num_copies = 3 if config.num_workers > 1 else 2
         if config.algorithm == "diloco" and num_copies == 3:  # a streamed segment needs less than an evaluation
             num_copies = 2 if config.diloco.stream else 4
         exchange = held.parameters * num_copies
         peak = held.total + max(backward, exchange, self._muon_bytes(fsdp))
-        if self.island:
-            peak += self.island.device_bytes(held.parameters, is_offloaded=True)
         if config.link is not None:  # the exchange is chosen later, and may keep a reference and an outer momentum
             peak += 2 * held.parameters
         return peak
@@ -170,19 +160,17 @@ class Footprint:
         )
         return 2 * self.held(fsdp).parameters + workers_per_device(config, self._cluster) * stack
 
-    def fits_with_margin(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
-        """Return whether the run fits into device memory even if the estimate is much too low.
-
-        If `with_outer_state` is set, an island's DiLoCo outer state must also fit on the devices, without offloading.
-        """
+    def upper_bound(self, fsdp: int, micro_batches: int) -> float:
+        """Return the peak bytes per device in case the estimate is much too low."""
         estimate = self.estimate(fsdp, micro_batches)
-        known = self.held(fsdp).total + self._saved_bytes(micro_batches)
-        upper_bound = known + SAFETY_FACTOR * (estimate - known)
         if get_language_model(self._task) is None:  # half is left for the activations
-            upper_bound = 2 * estimate
-        if with_outer_state and self.island and self.island.is_offloaded(upper_bound):
-            return False
-        return upper_bound <= self._cluster.usable_bytes
+            return 2 * estimate
+        known = self.held(fsdp).total + self._saved_bytes(micro_batches)
+        return known + SAFETY_FACTOR * (estimate - known)
+
+    def fits_with_margin(self, fsdp: int, micro_batches: int) -> bool:
+        """Return whether the run fits into device memory even if the estimate is much too low."""
+        return self.upper_bound(fsdp, micro_batches) <= self._cluster.usable_bytes
 
 
 def _models_in_flight(config: Plan, cluster: Cluster) -> float:

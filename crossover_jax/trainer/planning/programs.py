@@ -1,7 +1,7 @@
 """Compiles a run's programs from shapes, for any devices, and reports their memory, FLOPs and collectives.
 
 `AbstractRun.compile_phases` is the entry point. A phase is a part of the run with its own peak memory: loading, the
-training step and evaluation, and for an island also synchronization, saving and the final averaging.
+training step and evaluation.
 """
 
 import contextlib
@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from etils import epy
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -26,7 +25,7 @@ from crossover_jax.costs.traced import operations
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, make_algorithm
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
-from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
+from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -42,11 +41,6 @@ from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_ch
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers, get_mesh
 
-with epy.lazy_imports():  # a mesh run imports no islands
-    from crossover_jax.trainer.islands import program as island_program
-    from crossover_jax.trainer.planning import island_programs, island_sizes
-
-
 PyTree = Any
 
 
@@ -59,7 +53,10 @@ class DoesNotFit(ValueError):
 
 
 class AbstractRun:
-    """The programs of a mesh or of one island, and the shapes of their arguments. It allocates nothing."""
+    """The programs of a run, and the shapes of their arguments. It allocates nothing.
+
+    An `optimizer` replaces that of the config.
+    """
 
     def __init__(
         self,
@@ -68,14 +65,13 @@ class AbstractRun:
         devices: Sequence[jax.Device],
         *,
         num_steps: int,
-        is_island: bool,
+        optimizer: optax.GradientTransformation | None = None,
     ):
-        self.config = island_program.single_island_config(config) if is_island else config
+        self.config = config
         self.devices = list(devices)
         self.num_steps = num_steps
         self.workers = place_workers(self.config, devices)
         self.mesh = get_mesh(self.workers) or cj.make_mesh(1, devices=devices[:1])
-        optimizer = optimizer_at(config, config.schedule.learning_rate, task.roles) if is_island else None
         self.program = build_program(self.config, task, self.workers, num_steps, optimizer=optimizer)
         self.state = self._place_on_target(
             cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs)
@@ -83,9 +79,7 @@ class AbstractRun:
         self.frozen = self._place_on_target(self.program.frozen)
         self.pretrained = self._place_on_target(pretrained_shapes(self.program, self.workers))
         self.batch = self._place_on_target(abstract_batch(self.config, task.train_data, self.workers))
-        self.evaluator = make_evaluator(
-            config, self.program, self.workers, task.eval_data, frozen=self.frozen, each=not is_island
-        )
+        self.evaluator = make_evaluator(config, self.program, self.workers, task.eval_data, frozen=self.frozen)
         # Tracing selects platform-specific code. For workers that share a device, it would otherwise select the code
         # for this machine instead of the target.
         self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
@@ -97,46 +91,17 @@ class AbstractRun:
         one_round = exchange(self.config, self.program, self.workers)
         return analyze_program(one_round, (self.state.params, self._step_number), self.mesh)
 
-    def compile_phases(self, island: "island_sizes.IslandSizes | None" = None) -> dict[str, Any]:
-        """Compile loading, training step, evaluation and an island's programs; return their memory use.
+    def compile_phases(self) -> dict[str, Any]:
+        """Compile loading, training step and evaluation, and return their memory use.
 
         Each phase's "total_bytes_per_chip" includes everything else that is on the device then, such as the state.
         """
         with set_temporarily(PLANNED_DEVICE, self.planned_device):
-            phases = {
+            return {
                 "loading": self._compile_loading(),
                 "step": analyze_program(self.program.step, self._step_arguments(), self.mesh, self.compiler_options),
                 "evaluation": self._compile_evaluation(),
             }
-        return phases if island is None else self._with_island(phases, island)
-
-    def _with_island(self, phases: dict[str, dict[str, Any]], island: "island_sizes.IslandSizes") -> dict[str, Any]:
-        """Add an island's buffers to each phase's memory, and add the phases that only islands have."""
-        is_offloaded = island.is_offloaded(max(stats["total_bytes_per_chip"] for stats in phases.values()))
-        began = time.perf_counter()
-        temporaries: dict[str, int] = {}
-        extra_bytes = 0
-        for name, traced in island_programs.island_programs(island, self.state.params, self.mesh):
-            with _translate_memory_errors():
-                memory = traced.lower().compile().memory_analysis()
-            assert memory is not None
-            temporaries[name] = max(temporaries.get(name, 0), memory.temp_size_in_bytes)
-            extra_bytes = max(extra_bytes, total_bytes(memory) - memory.argument_size_in_bytes)
-        between_steps = bytes_per_chip((self.state, self.frozen)) + extra_bytes
-        parameter_bytes = bytes_per_chip(self.state.params)
-        phases = phases | {
-            "synchronization": {
-                "compile_seconds": time.perf_counter() - began,
-                "temporary_bytes_per_chip": max(temporaries.values()),
-                "programs": temporaries,
-                "total_bytes_per_chip": between_steps + 2 * island.packed_bytes,  # sent and received messages
-            },
-            "save": {"total_bytes_per_chip": between_steps + island.saving_bytes(parameter_bytes)},
-            "end": {"total_bytes_per_chip": between_steps + island.ending_bytes(parameter_bytes)},
-        }
-        for stats in phases.values():
-            stats["total_bytes_per_chip"] += island.device_bytes(parameter_bytes, is_offloaded=is_offloaded)
-        return phases | {"is_offloaded": is_offloaded}
 
     def trace_step(self) -> jax.stages.Traced:
         with set_temporarily(PLANNED_DEVICE, self.planned_device):
@@ -148,7 +113,7 @@ class AbstractRun:
     def _compile_evaluation(self) -> dict[str, Any]:
         """Compile the evaluation and the check of quantization error after it; return their memory use."""
         stats = analyze_evaluation(self.evaluator, self.state, self.compiler_options)
-        with _translate_memory_errors():
+        with translate_memory_errors():
             temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
         total = bytes_per_chip((self.state, self.frozen)) + temporary
         return stats | {"total_bytes_per_chip": max(stats["total_bytes_per_chip"], total)}
@@ -157,7 +122,7 @@ class AbstractRun:
         """Return the memory per device that loading the initial weights takes."""
         size = bytes_per_chip(self.state)
         if self.pretrained:
-            with _translate_memory_errors():
+            with translate_memory_errors():
                 compiled = state_loader(self.program, self.workers, self.state).lower(self.pretrained).compile()
             size = total_bytes(compiled.memory_analysis())
         return {"total_bytes_per_chip": size + bytes_per_chip(self.frozen)}
@@ -202,7 +167,7 @@ def analyze_program(
     began = time.perf_counter()
     lowered = run.lower(*args)
     traced = time.perf_counter()
-    with _translate_memory_errors():
+    with translate_memory_errors():
         compiled = lowered.compile(compiler_options)
     done = time.perf_counter()
     memory = compiled.memory_analysis()
@@ -237,14 +202,14 @@ def analyze_evaluation(
     that are evaluated.
     """
     began = time.perf_counter()
-    with _translate_memory_errors():
+    with translate_memory_errors():
         temporary, total = evaluator.memory(state, compiler_options)
     seconds = time.perf_counter() - began
     return {"compile_seconds": seconds, "temporary_bytes_per_chip": temporary, "total_bytes_per_chip": total}
 
 
 @contextlib.contextmanager
-def _translate_memory_errors() -> Iterator[None]:
+def translate_memory_errors() -> Iterator[None]:
     """Convert the compiler's out-of-memory error into `DoesNotFit`."""
     try:
         yield

@@ -12,7 +12,6 @@ from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import bytes_per_chip, num_bytes
-from crossover_jax.trainer.planning.island_sizes import IslandSizes
 from crossover_jax.trainer.planning.programs import AbstractRun
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.tasks.variables import by_name
@@ -29,8 +28,8 @@ def estimate_for_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     """
     leaves = stored_leaves(run)
     copied_bytes = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
-    save = copied_bytes + _writing_bytes(run, copied_bytes)
-    host = PROCESS_BYTES + max(_loading_bytes(run), save)
+    save = copied_bytes + writing_bytes(run, copied_bytes)
+    host = PROCESS_BYTES + max(loading_bytes(run), save)
     findings = {"host_bytes": host, "save_bytes": save, "checkpoint_bytes": num_bytes(leaves)}
     settings = as_json(run.config)
     if single_replica.is_wanted(settings):
@@ -63,27 +62,6 @@ def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Devic
     return total
 
 
-def estimate_for_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
-    """Estimate the host memory and checkpoint size of an island, whose first host needs most."""
-    bytes_per_host = island.checkpoint_bytes // island.cluster.num_hosts
-    writing = _writing_bytes(run, bytes_per_host)
-
-    def needs(*, is_first: bool) -> dict[str, int]:
-        """Return the memory, in bytes, that a host needs in each phase of the run."""
-        held = bytes_per_chip((run.state, run.frozen))
-        phases = island.host_phases(held, is_offloaded=is_offloaded, is_first=is_first)
-        phases = phases._replace(save=phases.save + writing, last_save=phases.last_save + writing)
-        buffers = island.host_buffer_bytes(is_first=is_first)
-        sizes = {"loading": _loading_bytes(run)} | {name: size + buffers for name, size in phases._asdict().items()}
-        return {name: PROCESS_BYTES + size for name, size in sizes.items()}
-
-    first = needs(is_first=True)
-    estimates = {"host_bytes": max(first.values()), "host_bytes_by_phase": first}
-    if island.cluster.num_hosts > 1:
-        estimates["other_host_bytes"] = max(needs(is_first=False).values())
-    return estimates | {"save_bytes": bytes_per_host + writing, "checkpoint_bytes": island.checkpoint_bytes}
-
-
 def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:
     """Return the shapes and shardings of the arrays in a mesh's checkpoint."""
     if run.config.checkpoint.every is None:
@@ -110,11 +88,11 @@ def _is_stored_once(name: str, config: Plan) -> bool:
     return name.startswith(SLOW) and algorithm_keys(config).get("mix") == "average"
 
 
-def _writing_bytes(run: AbstractRun, part: int) -> int:
+def writing_bytes(run: AbstractRun, part: int) -> int:
     """Return the bytes of a host's write buffers while it saves its part of a checkpoint."""
     return min(part, costs.concurrent_write_gigabytes(run.state) * costs.GB)
 
 
-def _loading_bytes(run: AbstractRun) -> int:
+def loading_bytes(run: AbstractRun) -> int:
     """Return the host memory for loading weights: the largest array as read, and as staged for the devices."""
     return 2 * max(map(num_bytes, jax.tree.leaves((run.pretrained, run.frozen))), default=0)

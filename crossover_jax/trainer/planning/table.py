@@ -1,25 +1,32 @@
 """Formats the results of `preflight` as a text table."""
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from crossover_jax._base.units import format_seconds
 from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
-from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import as_size
-from crossover_jax.trainer.planning.verdicts import ISLAND_PHASES
 from crossover_jax.trainer.reporting import report
 
 GPU_LINKS = {"ICI": "inside a host", "DCN": "between hosts"}
+PARTS = {"parameters": "parameter", "frozen": "frozen", "optimizer": "optimizer", "batch": "batch"}  # label: key
 
 
 def as_table(findings: dict[str, Any]) -> str:
     """Format the results of `preflight` as a text table."""
-    rows = _layout_rows(findings)
+    workers = "1 worker" if findings["workers"] == 1 else f"{findings['workers']} workers"
+    rows = layout_rows(findings, workers) | phase_rows(findings, ("exchange", "step"))
+    return report.table(rows | host_rows(findings) | checkpoint_rows(findings))
+
+
+def phase_rows(findings: dict[str, Any], programs: Sequence[str]) -> dict[str, str]:
+    """Format the table's rows on loading, on these compiled `programs` and on the evaluation."""
+    rows = {}
     if "attention" in findings:
         rows["attention"] = findings["attention"]
     if "loading" in findings:
         rows["loading: in all"] = f"{as_size(findings['loading']['total_bytes_per_chip'])} per chip"
-    for name in ("step",) if findings["island"] else ("exchange", "step"):
+    for name in programs:
         if name in findings:
             program_rows = _program_rows(findings[name], findings["parameter_bytes_per_chip"], findings["platform"])
             rows |= {f"{name}: {key}": value for key, value in program_rows.items()}
@@ -27,22 +34,24 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["evaluation: compiled in"] = f"{findings['evaluation']['compile_seconds']:.1f} s"
         rows["evaluation: temporaries"] = f"{as_size(findings['evaluation']['temporary_bytes_per_chip'])} per chip"
         rows["evaluation: in all"] = f"{as_size(findings['evaluation']['total_bytes_per_chip'])} per chip"
-    if "synchronization" in findings:
-        rows |= _island_rows(findings)
-    if "link" in findings:
-        rows |= _link_rows(findings["link"])
+    return rows
+
+
+def host_rows(findings: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on what a host reads, sends and holds."""
+    rows = {}
     if "input" in findings:
         rows |= _input_rows(findings["input"])
     if sent := findings.get("sent"):
         rows["sent per worker"] = f"{as_size(sent['per_step'])} a step, {as_size(sent['per_evaluation'])} an evaluation"
         rows |= format_sent_bytes(sent)
     rows["a host's memory"] = f"about {as_size(findings['host_bytes'])}; a save takes {as_size(findings['save_bytes'])}"
-    if by_phase := findings.get("host_bytes_by_phase"):
-        sizes = [f"{phase.replace('_', ' ')} {size / GIB:.1f}" for phase, size in by_phase.items()]
-        rows["the first host, in GiB"] = ", ".join(sizes)
-    if "other_host_bytes" in findings:
-        rows["each other host"] = f"about {as_size(findings['other_host_bytes'])}"
-    rows["a checkpoint"] = as_size(findings["checkpoint_bytes"])
+    return rows
+
+
+def checkpoint_rows(findings: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on a checkpoint's size and time."""
+    rows = {"a checkpoint": as_size(findings["checkpoint_bytes"])}
     if "single_replica_bytes" in findings:
         size = as_size(findings["single_replica_bytes"])
         rows["a checkpoint"] += f"; {size} with --config.checkpoint.single_replica=True"
@@ -52,54 +61,15 @@ def as_table(findings: dict[str, Any]) -> str:
     if findings.get("save_seconds"):
         rate = findings["checkpoint_bytes"] / findings["save_seconds"]
         rows["time to save"] = f"{format_seconds(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
-    return report.table(rows)
-
-
-def _island_rows(findings: dict[str, Any]) -> dict[str, str]:
-    """Format the table's rows on an island's memory for synchronizing, saving and ending."""
-    stats = findings["synchronization"]
-    largest = max(stats["programs"], key=stats["programs"].get)
-    rows = {
-        "synchronization: compiled in": f"{stats['compile_seconds']:.1f} s",
-        "synchronization: temporaries": f"{as_size(stats['temporary_bytes_per_chip'])} per chip, for {largest}",
-    }
-    rows |= {f"{name}: in all": f"{as_size(findings[name]['total_bytes_per_chip'])} per chip" for name in ISLAND_PHASES}
-    if findings["is_offloaded"]:
-        rows["outer state"] = "in the hosts' memory, because the chips have no room for it: steps are slower"
-    elif "outer_state_bytes_per_chip" in findings:
-        rows["outer state"] = "on the chips"
     return rows
 
 
-def _link_rows(link: dict[str, Any]) -> dict[str, str]:
-    """Format the table's rows on the network link, synchronization period and time to join."""
-    seconds, least = link["period_seconds"], link["least_period_steps"]
-    if "period_steps" in link:
-        period = f"{link['period_steps']:,.0f} steps or {format_seconds(seconds)}"
-        if round(link["period_steps"]) > least:
-            period += f"; a faster link would give {least} steps"
-    else:
-        period = f"{format_seconds(seconds)} or {least} steps, whichever is longer; see --step_time"
-    join = f"{format_seconds(link['join_seconds'])} until the first step"
-    if "outer_state_seconds" in link:
-        join += f", then {format_seconds(link['outer_state_seconds'])} for φ and its momentum"
-    rate, round_trip = 8e-6 * link["bytes_per_second"], 1e3 * link["round_trip_seconds"]
-    return {
-        "link": f"{rate:g} Mbit/s, round trips of {round_trip:g} ms, {link['islands']} islands",
-        "link: period": f"at least {period}",
-        "link: time to join": f"at least {join}",
-    }
-
-
-def _layout_rows(findings: dict[str, Any]) -> dict[str, str]:
-    """Format the table's rows on devices, sharding and the state's size per chip."""
+def layout_rows(findings: dict[str, Any], workers: str, parts: Mapping[str, str] = PARTS) -> dict[str, str]:
+    """Format the table's rows on devices, sharding and the size per chip of the state's `parts`."""
     axes = " x ".join(f"{size} {name}" for name, size in findings["inside"].items()) or "1"
-    workers = "1 worker" if findings["workers"] == 1 else f"{findings['workers']} workers"
-    parts = {"parameters": "parameter", "frozen": "frozen", "optimizer": "optimizer", "batch": "batch"}
-    parts |= {"outer state": "outer_state", "an island's messages and reference": "island"}
     sizes = {label: findings.get(f"{key}_bytes_per_chip") for label, key in parts.items()}
     return {
-        "devices": f"{findings['devices']}: {'one island' if findings['island'] else workers} of {axes}",
+        "devices": f"{findings['devices']}: {workers} of {axes}",
         "kind of device": findings["device_kind"],
         "layout": ", ".join(f"{key}={value}" for key, value in findings["layout"].items()),
         "memory per chip": as_size(findings["memory_bytes_per_chip"]),

@@ -3,7 +3,8 @@
 The pool is the memory that JAX may use on one device. A phase is a part of the run with its own peak memory.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer.configs.keys import Plan
@@ -14,7 +15,6 @@ from crossover_jax.trainer.planning.programs import DoesNotFit
 from crossover_jax.trainer.task import Task
 
 PHASES = ("loading", "step", "evaluation")
-ISLAND_PHASES = ("synchronization", "save", "end")
 
 
 class Verdict(NamedTuple):
@@ -38,12 +38,17 @@ def judge(figures: Mapping[str, Any], config: Plan, task: Task, cluster: Cluster
 
     `figures` maps phases to the compiler's memory statistics. If it has no phase, its entry "exchange" is judged.
     """
-    is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     needs = {}
-    for phase in [phase for phase in (*PHASES, *ISLAND_PHASES) if phase in figures] or ["exchange"]:
+    for phase in [phase for phase in PHASES if phase in figures] or ["exchange"]:
         needs[phase] = figures[phase]["total_bytes_per_chip"]
-        if is_tpu and not cluster.is_island:
+        if cluster.target.platform == "tpu":
             needs[phase] = figures[phase].get("peak_bytes_per_chip") or needs[phase]
+    return judge_needs(needs, cluster, partial(alternatives, config, task, cluster))
+
+
+def judge_needs(needs: dict[str, int], cluster: Cluster, advise: Callable[[dict[str, int]], list[str]]) -> Verdict:
+    """Decide whether each phase's bytes fit a device. If not, `advise(needs)` lists what to try."""
+    is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     phase = max(needs, key=needs.__getitem__)
     needed = needs[phase]
     reason = f"the {phase} needs {as_size(needed)} per device"
@@ -54,7 +59,7 @@ def judge(figures: Mapping[str, Any], config: Plan, task: Task, cluster: Cluster
         return Verdict(True, f"{reason}.", needed)
     if needed <= cluster.pool_bytes:
         reason += ". With less than a tenth to spare, it may run out of memory at any step"
-    return Verdict(False, f"{reason}.", needed, alternatives(config, task, cluster, needs))
+    return Verdict(False, f"{reason}.", needed, advise(needs))
 
 
 def refusal(reason: str, config: Plan, task: Task, cluster: Cluster) -> Verdict:

@@ -14,7 +14,7 @@ import jax
 from crossover_jax.trainer.processes import caller_mesh
 
 _lock = threading.RLock()
-_open_scopes: list[object] = []  # scopes can nest, and overlap if several islands train in threads
+_open_scopes: list[object] = []  # scopes can nest, and overlap if several runs train in threads
 _undo = contextlib.ExitStack()
 _finders = contextlib.ExitStack()  # removed also without `undo`, since they would refuse the caller's imports
 

@@ -48,7 +48,7 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
     return start._replace(history=History(before=metrics).as_json())
 
 
-def make_criteria(config: Plan, task: Task, model_state: PyTree, *, is_island: bool = False) -> Criteria:
+def make_criteria(config: Plan, task: Task, model_state: PyTree) -> Criteria:
     """Collect the facts about a run on which warnings about its quality depend. `model_state` may be shapes."""
     has_batch_norm = bool(batch_norm.find_layers(model_state))
     return Criteria(
@@ -57,9 +57,9 @@ def make_criteria(config: Plan, task: Task, model_state: PyTree, *, is_island: b
         exchange_advice=f"Exchange more often ({_exchange_flag(config)})",
         norm_advice=_norm_advice(config, task),
         chance_loss=_chance_loss(task),
-        has_state=bool(jax.tree.leaves(model_state)) and tasks.get_task_kind(config).is_user_code and not is_island,
+        has_state=bool(jax.tree.leaves(model_state)) and tasks.get_task_kind(config).is_user_code,
         averages_gradients=config.algorithm == "allreduce",
-        has_batch_norm=has_batch_norm and tasks.get_task_kind(config).is_user_code and not is_island,
+        has_batch_norm=has_batch_norm and tasks.get_task_kind(config).is_user_code,
     )
 
 

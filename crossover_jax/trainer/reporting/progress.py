@@ -36,8 +36,8 @@ class Progress:
 
     def tick(self, steps: int, read_values: Callable[[], dict[str, str]] = dict) -> None:
         """Count steps, and report them with the newest values after the first few seconds and then once a minute."""
-        steps = min(steps, self._num_steps - self._step)  # islands together may overshoot the run's length
-        if steps <= 0:  # one island's step may not complete a global batch
+        steps = min(steps, self._num_steps - self._step)  # progress may overshoot the run's length
+        if steps <= 0:  # a step may not complete a global batch
             return
         self._step += steps
         is_redrawn = self._bar.update(steps)

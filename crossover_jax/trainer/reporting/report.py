@@ -8,7 +8,8 @@ workdir/status.json     the state of the run: the step from which it resumed, th
 import json
 import pathlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from etils import epy
 
@@ -35,19 +36,21 @@ TAGS = {  # TensorBoard and other tools group tags by the part before the first 
     "consensus_distance": "eval/workers/consensus_distance",
     "consensus_distance_estimate": "train/consensus_distance_estimate",
     "time": "progress/time",
-    "clock": "progress/clock",
     "step_seconds": "progress/step_seconds",
     "step_seconds_p99": "progress/step_seconds_p99",
-    "exchange_seconds": "islands/exchange_seconds",
-    "participation": "islands/participation",
-    "goodput": "islands/goodput",
-    "actual_share": "islands/actual_share",
-    "islands": "islands/in_view",
-    "share": "islands/share",
-    "own_epochs": "islands/own_epochs",
     "checkpoint_bytes": "sent/checkpoint_bytes",
-    "distance": "islands/consensus_distance",
 }
+
+
+class Labels(NamedTuple):
+    """How rows of metrics are shown."""
+
+    tags: Mapping[str, str] = TAGS  # the names of metrics in TensorBoard and Weights & Biases
+    counts: Sequence[str] = ()  # more metrics to show beside the progress bar, as they are
+    worker: str | None = None  # the name of the worker whose model is evaluated, if it is not the mean
+
+
+LABELS = Labels()
 
 
 class Unwritten(Exception):
@@ -103,6 +106,7 @@ class Log:
         history: Row | None = None,
         has_peers: bool = True,
         is_copy: bool = False,
+        labels: Labels = LABELS,
     ):
         self.rows: list[Row] = []
         self._workdir = workdir
@@ -110,6 +114,7 @@ class Log:
         self._unwritten = ""
         self._has_peers = has_peers
         self._is_copy = is_copy
+        self._labels = labels
         self._status: Row = {"began": time.time(), "start": first_step, "step": first_step, "num_steps": num_steps}
         self.set_history(history)
         if workdir is not None:
@@ -126,7 +131,7 @@ class Log:
 
     def tick(self, steps: int = 1, read_current: Callable[[], Row] = dict) -> None:
         """Advance the progress bar by a number of steps. Whenever it is shown, it gets the current metrics."""
-        self._progress.tick(steps, lambda: _format_bar_metrics(read_current()))
+        self._progress.tick(steps, lambda: _format_bar_metrics(read_current(), self._labels.counts))
 
     def set_history(self, history: Row | None) -> None:
         """Set the history of evaluations and warnings that the next record writes to status.json."""
@@ -137,10 +142,12 @@ class Log:
         self.rows.append(row)
         if self._workdir is None:
             return
-        self._progress.show(_format_bar_metrics(row))
+        self._progress.show(_format_bar_metrics(row, self._labels.counts))
         if "eval/mean/loss" in row and not self._is_copy:
-            self._progress.write(_format_evaluation(row, self._has_peers))
-        numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
+            self._progress.write(_format_evaluation(row, self._has_peers, self._labels.worker))
+        numbers = {
+            self._labels.tags.get(name, name): value for name, value in row.items() if isinstance(value, int | float)
+        }
         # Write to TensorBoard first, so that a crash leaves no row in metrics.jsonl that TensorBoard lacks.
         with warn_on_write_error(EVENTS):
             self._events.add(numbers)
@@ -178,7 +185,7 @@ class Log:
             self._events.close()
 
 
-def _format_bar_metrics(row: Row) -> dict[str, str]:
+def _format_bar_metrics(row: Row, counts: Sequence[str] = ()) -> dict[str, str]:
     """Format the metrics that are shown next to the progress bar."""
     shown = {name: f"{row[f'train/{name}']:.3f}" for name in ("loss", "accuracy") if f"train/{name}" in row}
     if "tokens_per_second" in row:
@@ -187,12 +194,10 @@ def _format_bar_metrics(row: Row) -> dict[str, str]:
         shown["examples/s"] = f"{row['examples_per_second']:.0f}"
     if "consensus_distance_estimate" in row:
         shown["distance"] = f"{row['consensus_distance_estimate']:.3g}"
-    if "islands" in row:
-        shown["islands"] = str(row["islands"])
-    return shown
+    return shown | {name: str(row[name]) for name in counts if name in row}
 
 
-def _format_evaluation(row: Row, has_peers: bool) -> str:
+def _format_evaluation(row: Row, has_peers: bool, worker: str | None = None) -> str:
     """Format an evaluation as one line for the terminal."""
     parts = [f"epoch {row['epoch']:5.2f}", f"step {row['step']:6d}", f"loss {row['train/loss']:.3f}"]
     if "bits_per_byte" in row:
@@ -201,8 +206,8 @@ def _format_evaluation(row: Row, has_peers: bool) -> str:
     if "bits_per_byte" not in row and name != "loss":
         parts.append(f"held-out loss {row['eval/mean/loss']:.4f}")
     label = "held-out loss" if name == "loss" else name
-    if "life" in row:  # only islands log this, as "name@incarnation"
-        parts.append(f"{label} of {row['life'].rpartition('@')[0]} {row[f'eval/mean/{name}']:.4f}")
+    if worker is not None:
+        parts.append(f"{label} of {worker} {row[f'eval/mean/{name}']:.4f}")
     elif not has_peers:
         parts.append(f"{label} {row[f'eval/mean/{name}']:.4f}")
     else:

@@ -2,22 +2,21 @@
 
     crossover-jax report runs/a runs/b --out report.html
 
-A run in progress is shown up to its latest row. A folder may also be an island's, or hold those of several islands.
+A run in progress is shown up to its latest row. A folder may also hold those of several runs.
 
 `read_runs` loads the folders, and `page` joins the sections that the other functions render. A row is one line of
-metrics.jsonl. Only islands log "clock" (the examples of all islands) and "life" (an ID for each start of an island).
+metrics.jsonl.
 """
 
 import argparse
 import contextlib
 import functools
 import html
-import itertools
 import json
 import math
 import pathlib
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -58,20 +57,6 @@ from crossover_jax.trainer.settings.checks import as_json, complete_recorded_val
 ACCURACY = "accuracy, %"
 MOST_WORKERS = 64  # more would make the matrices unreadable
 EXCHANGES = 6
-ISLAND_CHARTS = {  # key of a row: title and caption of its chart
-    "train/loss": ("training loss", "of each island's own model; a gap: the island was away"),
-    "eval/mean/accuracy": ("accuracy", "of each island's own model, on held-out data"),
-    "eval/mean/loss": ("held-out loss", "of each island's own model"),
-    "bits_per_byte": ("bits per byte", "of each island's own model, on held-out data"),
-    "learning_rate": ("learning rate", "it follows the examples of all islands"),
-    "step": ("own steps", "a slow island makes fewer; a restart goes back to its checkpoint"),
-    "islands": ("islands in view", "how many each one finds in the roster, itself included"),
-    "participation": ("participation", "exchanges that took place, of those that were due"),
-    "goodput": ("goodput", "the share of each island's steps since its start that the model holds"),
-    "actual_share": ("actual share", "of the work that the model holds"),
-    "distance": ("consensus distance", "as each island estimates it from its exchanges"),
-    "step_seconds": ("seconds per step", "median"),
-}
 STYLE = pathlib.Path(__file__).with_suffix(".css")
 
 
@@ -96,17 +81,7 @@ class Run(NamedTuple):
         return dict(self.history.before or {}) if self.history else {}
 
 
-def read_runs(folders: Sequence[RunPath]) -> list[Run]:
-    """Read the runs in these folders, or one level below them. Raises `ValueError` and `BucketError`."""
-    with contextlib.ExitStack() as stack:
-        workdirs = []
-        copies = []
-        for folder in folders:
-            copy = stack.enter_context(local_copy(folder))
-            for run_folder in workdirs_in(copy):
-                workdirs.append(folder.joinpath(*run_folder.relative_to(copy).parts))
-                copies.append(run_folder)
-        return list(map(read_run, workdirs, names_of(workdirs), copies))
+Reader = Callable[[RunPath, str, pathlib.Path], Run]  # takes the arguments of `read_run`
 
 
 def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> Run:
@@ -120,10 +95,20 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
     config = recorded_config(workdir, files)
     status = json.loads((files / STATUS).read_text()) if (files / STATUS).is_file() else {}
     history = History.from_json(status.get("history"))
-    # This is an island. It repeats step numbers after a restart, so keep all its rows.
-    if "clock" in rows[-1]:
-        return Run(name, list(all_rows(files)), config.get("given", config), None, history)
     return Run(name, migrate_rows(rows, config), config, status.get("num_steps"), history, read_partition(files))
+
+
+def read_runs(folders: Sequence[RunPath], read: Reader = read_run) -> list[Run]:
+    """Read the runs in these folders, or one level below them. Raises `ValueError` and `BucketError`."""
+    with contextlib.ExitStack() as stack:
+        workdirs = []
+        copies = []
+        for folder in folders:
+            copy = stack.enter_context(local_copy(folder))
+            for run_folder in workdirs_in(copy):
+                workdirs.append(folder.joinpath(*run_folder.relative_to(copy).parts))
+                copies.append(run_folder)
+        return list(map(read, workdirs, names_of(workdirs), copies))
 
 
 def read_partition(workdir: pathlib.Path) -> dict[str, Any] | None:
@@ -157,31 +142,28 @@ def names_of(workdirs: Sequence[RunPath]) -> list[str]:
 
 def page(runs: Sequence[Run]) -> str:
     """Render the HTML report of runs. Raises `ValueError` for a mixture of text and image runs."""
-    # Only islands log "clock".
-    islands, meshes = ([run for run in runs if ("clock" in run.rows[-1]) == wanted] for wanted in (True, False))
-    of_text = {is_of_text(run) for run in meshes}
+    return page_around(sections(runs), runs)
+
+
+def page_around(body: Iterable[str], runs: Sequence[Run], plural: str = "runs") -> str:
+    """Render a page with these sections between the runs' warnings and their settings."""
+    title = runs[0].name if len(runs) == 1 else f"{len(runs)} {plural}"
+    return document(title, [*map(render_warnings, runs), *body, settings(runs), *map(details, runs)])
+
+
+def sections(runs: Sequence[Run]) -> list[str]:
+    """Render the results, curves and exchanges of runs. Raises `ValueError` as `page` does."""
+    of_text = {is_of_text(run) for run in runs}
     if len(of_text) > 1:
         raise ValueError("`WORKDIR` must name runs of text or runs of images, got both: they share no axis.")
-    title = runs[0].name if len(runs) == 1 else f"{len(runs)} {'runs' if meshes else 'islands'}"
-    body = list(map(render_warnings, runs))
-    if meshes:
-        body += [legend(meshes), results(meshes), charts(meshes, *of_text)]
-    if any(run.has_peers for run in meshes):
+    body = [legend(runs), results(runs), charts(runs, *of_text)]
+    if any(run.has_peers for run in runs):
         body += [
-            render_partitions({run.name: run.partition for run in meshes}),
-            render_segment_charts(meshes),
-            *render_mixing_section(meshes),
+            render_partitions({run.name: run.partition for run in runs}),
+            render_segment_charts(runs),
+            *render_mixing_section(runs),
         ]
-    if islands:
-        body += [
-            "<h2>Islands</h2>",
-            legend(islands),
-            island_results(islands),
-            island_charts(islands),
-            render_link_errors(islands),
-        ]
-    body += [settings(runs), *map(details, runs)]
-    return document(title, body)
+    return body
 
 
 def document(title: str, body: Iterable[str]) -> str:
@@ -424,69 +406,6 @@ def line(
     return Line(colour, xs, [scale * row[name] for row in rows], low, high, is_thin)
 
 
-# Islands
-
-
-def split_at_restarts(run: Run) -> list[list[Row]]:
-    """Split an island's records of metrics at its restarts."""
-    return [list(rows) for _, rows in itertools.groupby(run.rows, lambda row: row.get("life"))]
-
-
-def island_results(runs: Sequence[Run]) -> str:
-    """Render the HTML table of each island's latest metrics, which are those of its own model."""
-    labels = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
-    labels |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
-    labels |= {"share": "share of the objective", "actual_share": "actual share", "goodput": "goodput"}
-    labels |= {"refused_changes": "refused changes", "own_epochs": "epochs of its own data"}
-    labels |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}
-    latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
-    for run in runs:
-        latest[run.name] |= {f"before/{name}": value for name, value in run.before.items()}
-    labels |= {"before/accuracy": "accuracy before training", "before/loss": "held-out loss before training"}
-    names = {key: name for key, name in labels.items() if any(key in values for values in latest.values())}
-    rows = [
-        (run.name, str(len(split_at_restarts(run))), *(format_number(latest[run.name].get(key)) for key in names))
-        for run in runs
-    ]
-    return table(("island", "starts", *names.values()), rows)
-
-
-def island_charts(runs: Sequence[Run]) -> str:
-    """Render the islands' metrics over time. Each start has its own line, so a gap shows an absence."""
-    times = [row.get("time") for run in runs for row in run.rows]
-    x, unit, first = ("clock", "examples", 0) if None in times else ("time", "seconds", min(filter(None, times)))
-
-    def lines(key: str) -> list[Line]:
-        """Return a curve of one metric for each start of each island."""
-        curves = []
-        for colour, run in with_colours(runs):
-            for life in split_at_restarts(run):
-                rows = [row for row in life if key in row]
-                xs = [row[x] - first for row in rows]
-                curves.append(Line(colour, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
-        return curves
-
-    present = {key for run in runs for row in run.rows for key in row}
-    drawn = [
-        figure(name, caption, lines(key), unit, from_zero=True)
-        for key, (name, caption) in ISLAND_CHARTS.items()
-        if key in present
-    ]
-    return f'<h2>Islands over time</h2><div class="charts">{"".join(drawn)}</div>'
-
-
-def render_link_errors(runs: Sequence[Run]) -> str:
-    """Render the last error that each island has reported about each of its peers."""
-    last = {
-        (run.name, peer): f"{run.name} about {peer}, at its step {row['step']}: {why}"
-        for run in runs
-        for row in run.rows
-        for peer, why in row.get("errors", {}).items()
-    }
-    items = "".join(f"<li>{html.escape(text)}</li>" for text in last.values())
-    return f"<h2>The last error of each link</h2><ul>{items}</ul>" if last else ""
-
-
 # Who receives from whom
 
 
@@ -577,7 +496,8 @@ def format_number(value: float | None) -> str:
 def details(run: Run) -> str:
     """Render all settings and evaluations of a run as collapsible HTML sections."""
     rows = [row for row in run.rows if "eval/mean/loss" in row] or run.rows[-1:]
-    names = list(dict.fromkeys(name for row in rows for name in row if name not in ("time", "life", "errors")))
+    numbers = (name for row in rows for name, value in row.items() if not isinstance(value, str | dict))
+    names = [name for name in dict.fromkeys(numbers) if name != "time"]
     cells = [[format_number(row.get(name)) for name in names] for row in rows]
     config_table = table(("key", "value"), [(key, format_setting(run.config, key)) for key in sorted(run.config)])
     name = html.escape(run.name)
@@ -592,8 +512,6 @@ def render_files(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     suffix = formats.choose_format(name)
     if suffix == formats.HTML:
         return {name: page(runs).encode()}
-    if any("clock" in run.rows[-1] for run in runs):  # only islands log "clock"
-        raise ValueError(f"`--out` must end with .html for islands, which have no other report, got {name}.")
     if suffix in (formats.CSV, formats.LATEX):
         write = formats.as_csv if suffix == formats.CSV else formats.as_latex
         return {name: write(results_table(runs)).encode()}
@@ -607,13 +525,17 @@ def render_files(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     )
 
 
-def run(args: argparse.Namespace) -> str:
+def run(
+    args: argparse.Namespace,
+    read: Reader = read_run,
+    render: Callable[[Sequence[Run], str], dict[str, bytes]] = render_files,
+) -> str:
     """Write the report and return its path. Raises `ValueError` and `OSError` for a problem with a folder or bucket."""
     processes.take_cpu()
     folders = [run_path("WORKDIR", name) for name in args.workdirs]
     out = run_path("--out", args.out or folders[0] / "report.html")
     try:
-        files = {out.parent / name: content for name, content in render_files(read_runs(folders), out.name).items()}
+        files = {out.parent / name: content for name, content in render(read_runs(folders, read), out.name).items()}
         for path, content in files.items():
             if is_bucket(path):
                 buckets.write(path, content)

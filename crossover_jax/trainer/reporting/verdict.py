@@ -15,7 +15,6 @@ WORSE_THRESHOLD = 0.05  # the relative increase of a loss that counts as worse
 MUCH_WORSE_THRESHOLD = 0.25  # the relative increase that counts as much worse
 NEGLIGIBLE_SHARE = 0.02  # increases below this fraction of the gain are ignored: a loss near zero may double harmlessly
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
-LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
 # A run is still improving fast if its second half brings this fraction of the gain. For comparison, a cosine schedule
 # has 0.18 of its area there.
 LATE_GAIN_SHARE = 0.1
@@ -36,8 +35,8 @@ class Criteria(NamedTuple):
     exchange_advice: str  # advice on how to make the workers communicate more
     chance_loss: float = math.inf  # of a classifier that guesses
     has_batch_norm: bool = False  # a user's model has BatchNorm, whose momentum may be too high for a short run
-    ends_with_mean: bool = False  # an island is evaluating the final average of several islands
-    statistics_gap: float = 0.0  # between BatchNorm's statistics at this site and in that mean, in standard deviations
+    ends_with_mean: bool = False  # this evaluation is of a final average, and the earlier ones of one worker's model
+    known_problem: str | None = None  # a warning that the caller has found, which explains all others
     norm_advice: str = ""  # advice on how to replace or freeze BatchNorm
     has_state: bool = False  # a user's model has mutable state, which workers do not exchange
     averages_gradients: bool = False  # AllReduce: workers differ only in variables that the loss function changes
@@ -89,7 +88,7 @@ class History:
     def add(self, evaluation: Evaluation, criteria: Criteria) -> None:
         """Record an evaluation, and update the best one, the counter for early stopping and the warnings."""
         comparable = evaluation  # the evaluation to compare with the best one
-        # An island's earlier evaluations were of its own model, so the final average is not comparable with them.
+        # A final average is not comparable with the earlier evaluations of one worker's model.
         if criteria.ends_with_mean and self.last is not None:
             comparable = self.last
             evaluation = evaluation._replace(workers_loss=self.last.figures["loss"])
@@ -108,7 +107,7 @@ class History:
             self.is_best_saved = True
         # Report only the first problem. It would also trigger the later checks, whose advice would then mislead.
         warning = (
-            _diagnose_site_statistics(criteria)
+            criteria.known_problem
             or _diagnose_average(self.before, evaluation, criteria)
             or _diagnose_overfitting(self.before, self.best, comparable, criteria, self.is_best_saved)
             or _diagnose_lagging_statistics(evaluation, criteria)
@@ -170,17 +169,6 @@ def _is_higher(loss: float, reference: float, fraction: float, before: Figures |
     return loss - reference > max(fraction * abs(reference), NEGLIGIBLE_SHARE * gain)
 
 
-def _diagnose_site_statistics(criteria: Criteria) -> str | None:
-    """Return a warning if BatchNorm's statistics differ much between islands."""
-    if criteria.statistics_gap <= LARGE_GAP:
-        return None
-    return (
-        f"BatchNorm's statistics differ between the sites: this one's are {criteria.statistics_gap:.2g} standard "
-        "deviations from their mean. Each site has trained with its own, and the last model has only that mean, so it "
-        f"may be much worse than one trained on the pooled data. For a new run, {criteria.norm_advice}."
-    )
-
-
 def _diagnose_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
     """Return a warning if the averaged model is much worse than the workers' own models."""
     loss = last.figures["loss"]
@@ -222,7 +210,7 @@ def _diagnose_overfitting(
         facts += " Even that one did not improve on the starting model."
     if last.train_loss < best.train_loss:
         return f"the model has overfitted: {facts} For a new run, lower --epochs or --steps, or add data."
-    # Early on, an island's model fits its local data best. Losing that as the islands converge is expected.
+    # Early on, a worker's model fits its own data best. Losing that as the workers converge is expected.
     if criteria.ends_with_mean:
         return None
     return f"the model has become worse, on its training data too: {facts} For a new run, lower --lr."

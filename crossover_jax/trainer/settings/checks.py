@@ -190,9 +190,9 @@ def check_values(config: Plan) -> None:
         require_known("config.optimizer", config.optimizer, [*OPTIMIZERS | optax_optimizers(), "FILE:FUNCTION"])
 
 
-def unread_keys(config: Plan, **facts: bool) -> Iterator[tuple[str, Reader]]:
+def unread_keys(config: Plan, facts: Mapping[str, Any] = {}) -> Iterator[tuple[str, Reader]]:
     """Yield each changed key that this run would ignore, with the condition under which it would be read."""
-    run = flat_settings(config) | facts
+    run = flat_settings(config) | dict(facts)
     for key, default_value in DEFAULTS.items():
         is_read_by_task = (
             config.task is not None and key.startswith(("dataset.", "lora.")) and key not in PARTITION_KEYS

@@ -5,22 +5,15 @@ from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import basis, is_open, with_values
 from crossover_jax.trainer.configs.keys import Plan
 
-# Islands always run DiLoCo with these values.
-BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False}
-
 
 def can_stream(config: Plan, every: int) -> bool:
     """Return whether DiLoCo can stream its outer steps with this outer optimizer and `every` inner steps."""
     return not config.diloco.isotropic and every >= MIN_PERIOD_RATIO * config.diloco.delay
 
 
-def choose_streaming(config: Plan, *, is_island: bool) -> Plan:
+def choose_streaming(config: Plan) -> Plan:
     """Turn on streaming DiLoCo, except between CPU hosts, where each step would wait for two latencies."""
-    if config.algorithm != "diloco":
-        return config
-    if is_island:
-        return with_values(config, BETWEEN_ISLANDS)
-    if not is_open(config, "diloco.stream"):
+    if config.algorithm != "diloco" or not is_open(config, "diloco.stream"):
         return config
     streams = can_stream(config, config.diloco.every) and not cpu_hosts.are_in_use()
     return with_values(config, {"diloco.stream": streams})

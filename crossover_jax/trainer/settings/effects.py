@@ -55,15 +55,10 @@ PyTree = Any
 
 def announce_run(config: Plan, cluster: Cluster) -> None:
     """Print the model, the data, the algorithm and the workers, and say so if one worker has nobody to gossip with."""
-    subject = tasks.subject(as_json(config))
-    if config.num_workers > 1 or cluster.is_island or algorithm_definition(config).acts_alone:
-        is_left_to_link = config.link is not None and not is_fixed(config, "algorithm")
-        algorithm = "the algorithm that --link chooses" if is_left_to_link else config.algorithm
-        processes.say(
-            f"run: {subject}, by {algorithm} with {config.num_workers} worker{'s' * (config.num_workers > 1)}"
-        )
+    if config.num_workers > 1 or algorithm_definition(config).acts_alone:
+        announce_algorithm(config)
         return
-    processes.say(f"run: {subject}, with 1 worker")
+    processes.say(f"run: {tasks.subject(as_json(config))}, with 1 worker")
     if setting(config, "num_workers").origin == "chosen" and cluster.num_hosts == 1:
         processes.say(
             "note: one host is one worker, so this run does not gossip. For gossip, run on several hosts, or pass "
@@ -71,7 +66,25 @@ def announce_run(config: Plan, cluster: Cluster) -> None:
         )
 
 
-def report_settings(config: Plan, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
+def announce_algorithm(config: Plan) -> None:
+    """Print the model, the data, the algorithm and the workers."""
+    is_left_to_link = config.link is not None and not is_fixed(config, "algorithm")
+    algorithm = "the algorithm that --link chooses" if is_left_to_link else config.algorithm
+    workers = f"{config.num_workers} worker{'s' * (config.num_workers > 1)}"
+    processes.say(f"run: {tasks.subject(as_json(config))}, by {algorithm} with {workers}")
+
+
+def report_settings(config: Plan, task: Task, params: PyTree, *, num_steps: int | None) -> None:
+    """Print what `report_effects` prints for a run of `train`, and notes on what its exchange costs."""
+    report_effects(config, task, params, collect_run_facts(config, task, params), num_steps=num_steps)
+    notes = *_describe_averaging(config, num_steps), *_advise_many_workers(config)
+    for line in (*notes, *_describe_extra_steps(config, task, params)):
+        processes.say(line)
+
+
+def report_effects(
+    config: Plan, task: Task, params: PyTree, facts: Mapping[str, Any], *, num_steps: int | None
+) -> None:
     """Print notes and warnings on settings that were changed automatically or have no effect.
 
     Raises `ValueError` where the run would train otherwise than such a setting asks.
@@ -80,44 +93,37 @@ def report_settings(config: Plan, task: Task, params: PyTree, *, num_steps: int 
       config: the final config, after all automatic choices.
       task: the task that was built from the config.
       params: the shapes of the trained parameters.
+      facts: the run's properties, as from `collect_run_facts`.
       num_steps: the length of the run; None if that is not known yet.
-      is_island: whether this process belongs to an island.
     """
     if tasks.get_task_kind(config).is_user_code:
         report_task(config, task, params)
     for line in _describe_choices(config):
         processes.say(line)
-    facts = collect_run_facts(config, task, params, is_island=is_island)
     _refuse_unmet_requests(config, task, facts, num_steps)
     warn_without_effect(config, facts)
     for line in _describe_partial_effects(config, task, params, num_steps):
         processes.say(line)
-    if not is_island:
-        notes = *_describe_averaging(config, num_steps), *_advise_many_workers(config)
-        for line in (*notes, *_describe_extra_steps(config, task, params)):
-            processes.say(line)
 
 
-def collect_run_facts(config: Plan, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
+def collect_run_facts(config: Plan, task: Task, params: PyTree) -> dict[str, Any]:
     """Return the properties of a run, such as `has_text`, that decide which config keys it reads."""
     model = task.language_model
     has_text = model is not None or config.dataset.name == "text"
     is_user_task = tasks.get_task_kind(config).is_user_code
     return {
-        "is_island": is_island,
-        "has_peers": config.num_workers > 1 or is_island or algorithm_definition(config).acts_alone,
+        "trained by": "train",
+        "has_peers": config.num_workers > 1 or algorithm_definition(config).acts_alone,
         "has_text": has_text,
         "can_augment": task.preprocess is not None if is_user_task else not has_text,
         "has_language_model": model is not None,
-        # An island with a local copy of the model still passes the revision on to peers that download from the Hub.
-        "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
+        "has_hub_model": config.model.name not in models.MODELS and hub.is_on_hub(config.model.name),
         "has_adapter": model is not None and model.source.adapter is not None,
-        "can_send_deltas": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
 
 
-def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, bool], num_steps: int | None) -> None:
+def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, Any], num_steps: int | None) -> None:
     """Refuse a run that would lack the exchange, optimizer, weight decay or partition that the user has asked for."""
     cycle = algorithm_definition(config).cycle
     if cycle and num_steps and config.num_workers > 1 and (every := cycle(algorithm_keys(config))[0]) > num_steps:
@@ -154,13 +160,13 @@ def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, bool], 
             refuse_new_run(config, [key], f"{start} the workers' data are {config.dataset.partition}: or {remedy}.")
 
 
-def warn_without_effect(config: Plan, facts: Mapping[str, bool]) -> None:
+def warn_without_effect(config: Plan, facts: Mapping[str, Any]) -> None:
     """Print a warning for each setting of the user that the run ignores."""
     for key, reason in find_ignored_settings(config, facts).items():
         processes.say(f"WARNING: {format_flag(key)}={given_values(config)[key]} has no effect: {reason}.")
 
 
-def find_ignored_settings(config: Plan, facts: Mapping[str, bool]) -> dict[str, str]:
+def find_ignored_settings(config: Plan, facts: Mapping[str, Any]) -> dict[str, str]:
     """Return the user's keys that the run ignores, each with the reason."""
     run = flat_settings(config) | dict(facts)
     reasons = {}
@@ -223,7 +229,7 @@ def _describe_choices(config: Plan) -> Iterator[str]:
             if is_dropped and not is_expected and key_in_effect(key, config.optimizer) == key:
                 dropped.append(f"{key}={before.value}")
         elif entry.origin == "stored" and before.value not in (None, entry.value):
-            is_as_new_run = key in ("round_up_steps", "fitted") or (key, entry.value) == ("checkpoint.every", BY_TIME)
+            is_as_new_run = KEYS[key].is_placeholder or (key, entry.value) == ("checkpoint.every", BY_TIME)
             if not is_as_new_run:
                 kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:

@@ -46,7 +46,7 @@ def list_candidates(config: Plan, cluster: Cluster) -> list[dict[str, Any]]:
     has_keys = any(key.startswith(groups) for key in given_values(config))
     is_decided = setting(config, "algorithm").origin != "default" or has_keys or config.link is not None
     has_processes = cluster.num_hosts > 1 or jax.process_count() > 1
-    if is_decided or not has_processes or config.num_workers == 1 or cluster.is_island or is_simulated(config, cluster):
+    if is_decided or not has_processes or config.num_workers == 1 or is_simulated(config, cluster):
         return [{}]
     overlaps = [config.overlap] if is_given(config, "overlap") else [True, False]
     return [exchange_to_keys(_get_default(config, overlap=overlap), config) for overlap in overlaps]
@@ -63,7 +63,7 @@ def announce(candidates: Sequence[Mapping[str, Any]], config: Plan, obstacle: st
 
 def fill_exchange(config: Plan, cluster: Cluster) -> Plan:
     """Choose the open keys of the plan's algorithm."""
-    config = _choose_peers(choose_streaming(config, is_island=cluster.is_island))
+    config = _choose_peers(choose_streaming(config))
     if cluster.target.platform != "tpu":
         return config
     # TPUs get a topology with few permutes. The choice is stored, so other devices resume with it.

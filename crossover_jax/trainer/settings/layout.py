@@ -6,7 +6,7 @@ example or packed sequence.
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from crossover_jax.trainer import processes, tasks
@@ -22,12 +22,14 @@ from crossover_jax.trainer.planning.footprint import (
     rows_per_device,
     workers_per_device,
 )
-from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, fill_island_sizes, fill_sizes, rows_at_a_time
+from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, fill_sizes, rows_at_a_time
 from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
 TOKENS_PER_DEVICE = 4096  # per micro-batch; with fewer, compute cannot hide FSDP's all-gathers
 MOST_TOKENS_AT_A_TIME = 8192  # on one device; matmuls of this size keep any accelerator busy
+
+Measure = Callable[[Plan, Task, Cluster], Footprint]
 
 
 class Layout(NamedTuple):
@@ -54,39 +56,50 @@ def choose_remat(config: Plan, cluster: Cluster) -> Plan:
 
     Workers and sharding stay.
     """
-    if is_fixed(config, REMAT) or "remat" in config.model.options:
+    if is_remat_decided(config):
         return recompute_if_short(config, cluster)
     if cluster.target.platform == "cpu" or not cluster.pool_bytes:
         return config
     # Workers that share a device use its spare memory to compute several gradients at once.
-    if workers_per_device(config, cluster) == 1:
-        candidate = with_values(config, {REMAT: False})
-        footprint, counts = _estimate_language_model(candidate, cluster), [config.micro_batches]
-        if setting(config, "micro_batches").origin == "chosen":
-            rows = rows_per_device(config, cluster)
-            max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
-            counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
-        for count in counts:
-            if footprint.fits_with_margin(config.inner.fsdp, count, with_outer_state=True):
-                processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
-                return with_values(candidate, {"micro_batches": count})
+    if workers_per_device(config, cluster) > 1:
+        return with_values(config, {REMAT: True})
+    footprint = estimate_language_model(with_values(config, {REMAT: False}), cluster)
+    return keep_activations_if(footprint.fits_with_margin, config, rows_per_device(config, cluster))
+
+
+def is_remat_decided(config: Plan) -> bool:
+    """Return whether the user, a preset or the resumed run has turned activation checkpointing on or off."""
+    return is_fixed(config, REMAT) or "remat" in config.model.options
+
+
+def keep_activations_if(fits: Callable[[int, int], bool], config: Plan, rows: int) -> Plan:
+    """Turn activation checkpointing off if `fits(fsdp, micro_batches)` holds for a split of a device's `rows`."""
+    counts = [config.micro_batches]
+    if setting(config, "micro_batches").origin == "chosen":
+        max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
+        counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
+    for count in counts:
+        if fits(config.inner.fsdp, count):
+            processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
+            return with_values(config, {REMAT: False, "micro_batches": count})
     return with_values(config, {REMAT: True})
 
 
-def recompute_if_short(config: Plan, cluster: Cluster) -> Plan:
+def recompute_if_short(config: Plan, cluster: Cluster, measure: Measure = Footprint) -> Plan:
     """Turn activation checkpointing on in a resumed run whose activations no longer fit, as on smaller cards."""
     was_chosen = setting(config, REMAT) == Setting(False, "stored") and REMAT not in config.request
     if not was_chosen or cluster.pool_bytes is None or not tasks.get_task_kind(config).is_language_model:
         return config
     # The run has fitted with this layout, so it needs no safety margin.
-    needed = _estimate_language_model(config, cluster).estimate(config.inner.fsdp, config.micro_batches)
+    needed = estimate_language_model(config, cluster, measure).estimate(config.inner.fsdp, config.micro_batches)
     return with_values(config, {REMAT: needed > cluster.usable_bytes})
 
 
-def _estimate_language_model(config: Plan, cluster: Cluster) -> Footprint:
+def estimate_language_model(config: Plan, cluster: Cluster, measure: Measure = Footprint) -> Footprint:
+    """Return the footprint of the config's language model, from its shapes."""
     task = planned_language_task(config, cluster)
     assert task is not None
-    return Footprint(config, task, cluster)
+    return measure(config, task, cluster)
 
 
 def planned_language_task(config: Plan, cluster: Cluster) -> Task | None:
@@ -102,34 +115,37 @@ def best_layout(config: Plan, task: Task, cluster: Cluster) -> Layout:
     """Return the fastest workers, sharding and micro-batches that are estimated to fit, or else the smallest.
 
     To save memory, it first adds micro-batches, then shards the model inside a worker, and finally merges hosts into
-    larger workers. An island offloads its outer state only if no layout has room for it.
+    larger workers.
     """
-    smallest = offloading = None
+    smallest = None
     for candidate in _worker_choices(config, cluster):
         footprint = Footprint(candidate, task, cluster)
-        usual_micro_batches = fill_default_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
-        for fsdp in _fsdp_choices(candidate, footprint, cluster):
-            for micro_batches in _micro_batch_choices(config, candidate, cluster):
-                chosen = with_values(candidate, {"inner.fsdp": fsdp, "micro_batches": micro_batches})
-                if config.eval_batch_size is None and micro_batches > usual_micro_batches:
-                    rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
-                    eval_batch_size = chosen.eval_batch_size // rows_at_a_time(chosen) * rows
-                    chosen = with_values(chosen, {"eval_batch_size": eval_batch_size})
-                layout = Layout(chosen, footprint.estimate(fsdp, micro_batches))
-                if footprint.fits_with_margin(fsdp, micro_batches, with_outer_state=True):
-                    return layout
-                if offloading is None and footprint.fits_with_margin(fsdp, micro_batches):
-                    offloading = layout
-                if smallest is None or layout.estimated_bytes < smallest.estimated_bytes:
-                    smallest = layout
+        for layout in list_layouts(config, candidate, footprint, cluster):
+            if footprint.fits_with_margin(layout.config.inner.fsdp, layout.config.micro_batches):
+                return layout
+            if smallest is None or layout.estimated_bytes < smallest.estimated_bytes:
+                smallest = layout
         # A worker of several hosts sends its weights over the network in every pass, so a tight fit is better.
         if smallest is not None and smallest.estimated_bytes <= cluster.usable_bytes:
             break
     assert smallest is not None
-    return offloading or smallest
+    return smallest
 
 
-def describe_layout(config: Plan, cluster: Cluster) -> str:
+def list_layouts(given: Plan, sized: Plan, footprint: Footprint, cluster: Cluster) -> Iterator[Layout]:
+    """Yield the shardings and micro-batches that `given` leaves open for the workers of `sized`, the fastest first."""
+    usual_micro_batches = fill_default_sizes(with_values(sized, {"micro_batches": None}), cluster).micro_batches
+    for fsdp in _fsdp_choices(sized, footprint, cluster):
+        for micro_batches in _micro_batch_choices(given, sized, cluster):
+            chosen = with_values(sized, {"inner.fsdp": fsdp, "micro_batches": micro_batches})
+            if given.eval_batch_size is None and micro_batches > usual_micro_batches:
+                rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
+                eval_batch_size = chosen.eval_batch_size // rows_at_a_time(chosen) * rows
+                chosen = with_values(chosen, {"eval_batch_size": eval_batch_size})
+            yield Layout(chosen, footprint.estimate(fsdp, micro_batches))
+
+
+def describe_sizes(config: Plan) -> str:
     """Describe a run's workers, sharding and batch sizes in one line."""
     share = "the one worker takes" if config.num_workers == 1 else f"{config.num_workers} workers share"
     text = f"{share} each step's batch_size={config.batch_size}"
@@ -139,7 +155,13 @@ def describe_layout(config: Plan, cluster: Cluster) -> str:
     for key, verb in (("inner.fsdp", "shards its parameters"), ("inner.tensor", "splits its layers")):
         if config[key] > 1:
             text += f"; a worker {verb} over {key}={config[key]} devices"
-    if not cluster.is_island and config.num_workers < cluster.num_hosts:
+    return text
+
+
+def describe_layout(config: Plan, cluster: Cluster) -> str:
+    """Describe a run's sizes, and how its workers lie on hosts and devices, in one line."""
+    text = describe_sizes(config)
+    if config.num_workers < cluster.num_hosts:
         text += f"; a worker spans {cluster.num_hosts // config.num_workers} hosts, which need a fast network"
     if cluster.num_devices > 1 and (count := workers_per_device(config, cluster)) > 1 and config.simulate != "yes":
         text += f"; {count} workers on each device"
@@ -148,8 +170,6 @@ def describe_layout(config: Plan, cluster: Cluster) -> str:
 
 def fill_default_sizes(config: Plan, cluster: Cluster) -> Plan:
     """Choose workers and batch sizes from the number of devices alone, ignoring their memory."""
-    if cluster.is_island:
-        return fill_island_sizes(config, num_devices=cluster.num_devices)
     if config.num_workers is None and _has_slices_as_workers(config, cluster):
         config = with_values(config, {"num_workers": cluster.num_slices})
     return fill_sizes(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
@@ -166,7 +186,7 @@ def _has_slices_as_workers(config: Plan, cluster: Cluster) -> bool:
 
 def _worker_choices(config: Plan, cluster: Cluster) -> Iterator[Plan]:
     """Yield configs with ever fewer, larger workers. A worker never spans TPU slices or the links of --link."""
-    is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
+    is_settled = config.num_workers is not None or _has_slices_as_workers(config, cluster)
     if is_settled or config.link is not None or is_simulated(config, cluster):
         yield fill_default_sizes(config, cluster)
         return

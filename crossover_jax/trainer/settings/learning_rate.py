@@ -32,10 +32,10 @@ DECAY, B2 = "muon.weight_decay", "muon.b2"
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
 
 
-def choose_learning_rate(config: Plan, task: Task, *, is_island: bool = False, is_by_link: bool = False) -> Plan:
+def choose_learning_rate(config: Plan, task: Task, *, is_by_link: bool = False) -> Plan:
     """Choose the learning rate where the preset's does not suit the optimizer, or the exchange that --link chose."""
     if config.optimizer == "muon":
-        return _with_muon_defaults(config, task, is_island=is_island)
+        return _choose_for_muon(config, task)
     if is_fixed(config, RATE):
         return config
     if finds_step_size(config, task):
@@ -47,20 +47,25 @@ def choose_learning_rate(config: Plan, task: Task, *, is_island: bool = False, i
     return config
 
 
-def _with_muon_defaults(config: Plan, task: Task, *, is_island: bool) -> Plan:
-    """Return the plan with Muon's learning rate, weight decay and b2 for this model."""
+def with_muon_defaults(config: Plan, task: Task, *, has_length: bool, gossip_workers: int) -> Plan:
+    """Return the plan with Muon's learning rate, weight decay and b2 for this model.
+
+    Only a run that `has_length` gets a weight decay that suits its number of steps.
+    """
     keys = [key for key in (RATE, DECAY, B2) if not is_fixed(config, key)]
-    if keys and task.roles is not None:
-        # Islands have different amounts of data, so they agree on the run's length only if `config.steps` is set.
-        has_length = config.steps is not None or not (is_island or task.train_data is None)
-        num_steps = count_steps(config, task.train_data) if has_length else None
-        defaults = _compute_defaults(
-            config, task, RATE in keys, num_steps, 1 if is_island else _count_gossip_workers(config)
-        )
-        config = with_values(config, {key: defaults[key] for key in keys})
-        processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
-    if is_island:
+    if not keys or task.roles is None:
         return config
+    num_steps = count_steps(config, task.train_data) if has_length else None
+    defaults = _compute_defaults(config, task, RATE in keys, num_steps, gossip_workers)
+    config = with_values(config, {key: defaults[key] for key in keys})
+    processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
+    return config
+
+
+def _choose_for_muon(config: Plan, task: Task) -> Plan:
+    """Choose Muon's settings for the model and the exchange."""
+    has_length = config.steps is not None or task.train_data is not None
+    config = with_muon_defaults(config, task, has_length=has_length, gossip_workers=_count_gossip_workers(config))
     if basis(config).stored.get("optimizer") == "muon":
         return _adapt_to_algorithm(config, task)
     if is_given(config, RATE) and config.link is None:

@@ -1,4 +1,4 @@
-"""Fits epochs and warm-up to small data sets. A mesh does so once, and islands whenever a site joins."""
+"""Fits epochs and warm-up to small data sets."""
 
 import math
 

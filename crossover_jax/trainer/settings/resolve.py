@@ -70,7 +70,7 @@ def _choose_settings(config: Plan, cluster: Cluster, devices: Devices | None) ->
     config = search.choose_workers(choose_defaults(config), cluster)
     _admit(search.sketch(config, cluster), cluster, devices)
     with processes.busy_with("reading the data"), processes.agreement():
-        config = fitting.fit_to_text(fitting.fit_to_sites(config, cluster), cluster)
+        config = fitting.fit_to_text(config, cluster)
 
     candidates, planned = gossip.list_candidates(config, cluster), search.plan_language_task(config, cluster)
     trial = search.first_that_fits(config, candidates, cluster, planned).config
@@ -79,7 +79,7 @@ def _choose_settings(config: Plan, cluster: Cluster, devices: Devices | None) ->
             trial = layout.choose_remat(trial, cluster)
         config = with_choices_of(config, trial, [*layout.KEYS, REMAT])
     task, read_keys = _make_task(trial, cluster, devices)
-    if _has_data(config, devices):
+    if has_data(config, devices):
         with processes.agreement():
             config = fitting.fit_to_examples(config, len(task.train_data), cluster, read_keys)
 
@@ -96,7 +96,7 @@ def _choose_settings(config: Plan, cluster: Cluster, devices: Devices | None) ->
 
     with processes.agreement():
         config = gossip.choose_mean_rank(optimizer.drop_if_unused(choice.config, task), task)
-        config = choose_learning_rate(config, task, is_island=cluster.is_island, is_by_link=advice is not None)
+        config = choose_learning_rate(config, task, is_by_link=advice is not None)
         slow_steps = None if advice is None else link.conclude(advice, choice.place, choice.obstacle, config, task)
         checks.check_settings(config)
     return Resolved(config, task, slow_steps)
@@ -122,7 +122,8 @@ def choose_devices(config: Plan, devices: Devices) -> tuple[Cluster, Devices]:
     return survey(devices), devices
 
 
-def _has_data(config: Plan, devices: Devices | None) -> bool:
+def has_data(config: Plan, devices: Devices | None) -> bool:
+    """Return whether the task comes with its data. A run that is only planned reads no named data set."""
     return devices is not None or not tasks.get_task_kind(config).has_named_data
 
 
@@ -135,11 +136,15 @@ def _admit(config: Plan, cluster: Cluster, devices: Devices | None) -> None:
 
 
 def _make_task(config: Plan, cluster: Cluster, devices: Devices | None) -> tuple[Task, Collection[str]]:
-    """Build the run's task, and return it with the keys that it has read."""
     if devices is not None:
         admission.check_before_download(config, cluster, devices)
+    return read_task(config, devices)
+
+
+def read_task(config: Plan, devices: Devices | None) -> tuple[Task, Collection[str]]:
+    """Build the run's task, and return it with the keys that it has read."""
     with processes.busy_with("reading the data and the model"), processes.agreement() as fields:
-        with_data = _has_data(config, devices)
+        with_data = has_data(config, devices)
         with recording_reads() as read_keys:
             task = tasks.make_task(config, with_data=with_data)
         effects.check_unread(config, task, read_keys)

@@ -62,7 +62,7 @@ def _pin_if_on_hub(config: Plan, key: str, name: str) -> Plan:
     """Pin the config key `key` to a commit of the model `name`, unless that is a local folder."""
     with processes.agreement() as fields:
         fields[f"that {name} is on the Hub"] = is_on_hub = hub.is_on_hub(name)
-    # A local model keeps the key: an island may hold a local copy of the commit that its peers download from the Hub.
+    # A local model keeps the key: it may be a copy of the commit that other jobs of the run download from the Hub.
     if not is_on_hub:
         return config
     hub.require_extra()

@@ -71,12 +71,11 @@ def plan_language_task(config: Plan, cluster: Cluster) -> Task | None:
 
 def choose_workers(config: Plan, cluster: Cluster) -> Plan:
     """Choose the number of workers: a preset's, rounded to the devices, or the most that have room for the model."""
-    if not cluster.is_island:
-        config = with_preset_sizes(config, cluster.num_devices)
+    config = with_preset_sizes(config, cluster.num_devices)
     if config.num_workers is not None:
         return config
     trial = layout.fill_default_sizes(config, cluster)
-    if trial.num_workers > 1 and not cluster.is_island and (planned := plan_language_task(config, cluster)):
+    if trial.num_workers > 1 and (planned := plan_language_task(config, cluster)):
         with processes.agreement():
             trial = layout.best_layout(with_leanest_exchange(config, cluster), planned, cluster).config
     return with_choices_of(config, trial, ["num_workers"])

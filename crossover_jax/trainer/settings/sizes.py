@@ -51,13 +51,3 @@ def _round_up(number: float, multiple: int) -> int:
 def rows_at_a_time(config: Plan) -> int:
     """Return how many sequences one device takes in a forward pass."""
     return max(1, TOKENS_AT_A_TIME // max(1, config.dataset.sequence))
-
-
-def fill_island_sizes(config: Plan, *, num_devices: int) -> Plan:
-    """Choose the unset sizes of an island, assuming two equal islands unless the config has their number."""
-    num_islands = config.num_workers or 2
-    result = fill_sizes(config, num_hosts=num_islands, devices_per_host=num_devices)
-    if not is_open(config, "eval_batch_size"):
-        return result
-    alone = fill_sizes(config, num_hosts=1, devices_per_host=num_devices)
-    return with_values(result, {"eval_batch_size": alone.eval_batch_size})

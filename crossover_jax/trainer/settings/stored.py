@@ -55,7 +55,7 @@ class StoredSettings(NamedTuple):
     given: Mapping[str, Any] | None = None  # what its user had set; None if that is not known
     may_change: Collection[str] = ()  # keys to choose anew
     roles: Mapping[str, Any] = {}  # as in `ModelFacts`
-    is_island: bool = False
+    pinned: Collection[str] = ()  # keys that stay even if one that they depend on changes
 
     def was_automatic(self, key: str) -> bool:
         """Return whether the run's user is known to have left `key` to the trainer."""
@@ -76,7 +76,7 @@ def read_stored_settings(
     """Read from a checkpoint's record the settings that the resumed run keeps unless the user sets them.
 
     Args:
-      record: that of the newest checkpoint, a mesh's or an island's; None for a new run.
+      record: that of the newest checkpoint; None for a new run.
       may_change: keys to choose anew, as `--allow_config_change` names them.
       resizes: whether the run goes on with other workers. Then, as on other devices, its layout is chosen anew.
     """
@@ -88,7 +88,7 @@ def read_stored_settings(
     if values["optimizer"] == NO_OPTIMIZER:  # trace the algorithm again to confirm that it needs no optimizer
         chosen_anew.add("optimizer")
     roles = {} if "roles" in chosen_anew else record.model.roles
-    return StoredSettings(values, record.given_values, chosen_anew, roles, is_island=record.island is not None)
+    return StoredSettings(values, record.given_values, chosen_anew, roles)
 
 
 def restore_plan(config: Plan, stored: StoredSettings) -> Plan:
@@ -103,7 +103,7 @@ def restore_plan(config: Plan, stored: StoredSettings) -> Plan:
     final = _list_final_choices(config, stored)
     kept = {key for key in keys if key not in named and (key in final or _is_kept(config, stored, key))}
     changed = {key for key in keys if key not in kept and _is_changed(config, stored, key)}
-    dependents = _list_dependents(config, stored, changed, named)
+    dependents = _list_dependents(config, stored, changed, named) - set(stored.pinned)
     entries, request = dict(config.entries), dict(config.request)
     for key in (key for key in keys if key in kept - dependents):
         entries[key] = _get_stored_setting(config, stored, key)
@@ -175,7 +175,7 @@ def _list_dependents(config: Plan, stored: StoredSettings, changed: Set[str], na
         causes.add("algorithm")
         keys |= EXCHANGE_KEYS
         are_ours = config.algorithm in ALGORITHMS and stored.values.get("algorithm") in ALGORITHMS
-        if optimizer in ADAMS and are_ours and not stored.is_island:
+        if optimizer in ADAMS and are_ours:
             keys.add("optimizer")
     if "optimizer" in causes and config.optimizer not in optimizer_family(optimizer):
         keys.add(RATE)

@@ -35,7 +35,7 @@ class Kind(NamedTuple):
       planned: builds the language task without data, to plan the sharding; returns None for other models.
       inspect: `inspect(config, examples, sheet)` describes the data, and returns the number of training examples.
       example_unit: what a batch counts, in the plural.
-      data_settings: the config values that a task took from its data. Islands must agree on them.
+      data_settings: the config values that a task took from its data. Other data must be read by them too.
       fixed_norm: the option `norm` with which the model needs no statistics of batches; None if there is no choice.
       has_head: whether the model is a classifier, whose last layer is `models.HEAD`.
       is_user_code: whether a user's function makes the task, and gives the keys of model and data their meaning.
@@ -153,7 +153,7 @@ def _inspect_images(config: Plan, _examples: int, sheet: str | os.PathLike) -> i
 
 
 def _image_settings(task: Task) -> dict[str, Any]:
-    """Return the config values that an image task took from its data, on which islands must agree."""
+    """Return the config values that an image task took from its data, by which other data must be read too."""
     from crossover_jax.trainer.tasks.images.training import shared_settings
 
     return shared_settings(task)

@@ -16,7 +16,6 @@ import pytest
 from flax import nnx
 from orbax.checkpoint._src.path import atomicity  # where it makes folders has no public name
 
-from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints import costs, errors, pieces, resume
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
@@ -25,8 +24,7 @@ from crossover_jax.trainer.files import buckets, lease, outputs, storage
 from tests.trainer.helpers import assert_same_bits
 
 N = 3
-DESCRIBED = {"given": migrate_whole_config({}, is_island=True), "data": ""}
-ISLAND = {"config": DESCRIBED, "clock": {}, "best": None}
+RECORD = {"config": {"data": ""}, "best": None}
 
 
 def drawn(*shape, dtype=np.float32):
@@ -47,10 +45,10 @@ SHAPES = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), STAT
 LIKE = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), STATE)
 
 
-def save(workdir, steps=(1,), state=STATE):
+def save(workdir, steps=(1,), state=STATE, record=RECORD):
     with contextlib.closing(checkpoints.Checkpoints(workdir, keep=9)) as saves:
         for step in steps:
-            saves.save(step, jax.device_put(state), ISLAND)
+            saves.save(step, jax.device_put(state), record)
         saves.end()
 
 
@@ -131,7 +129,7 @@ def test_what_this_machine_lacks_is_no_damage(reader, error, workdir, monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(*reader, fail)
         with pytest.raises(checkpoints.Unreadable, match=r"checkpoints/2 cannot be read here .* left as it is"):
-            resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME)
+            resume.read_newest(workdir, lambda record: LIKE)
     assert checkpoints.steps(workdir) == [1, 2]
 
 
@@ -145,13 +143,6 @@ def test_a_file_that_seems_missing_in_a_closed_folder_is_no_damage(workdir, monk
         errors.classify_read_errors(workdir / "checkpoints/2"),
     ):
         raise FileNotFoundError("No structure could be identified for the checkpoint")
-
-
-def test_an_island_restores_onto_shapes_and_sets_nothing_aside_until_it_has_a_state(workdir):
-    shutil.rmtree(workdir / "checkpoints/2/state")
-    assert_same_bits(resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME).state, STATE)
-    shutil.rmtree(workdir / "checkpoints/1/state")
-    assert resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME).damaged == [1] == checkpoints.steps(workdir)
 
 
 def test_a_save_has_time_for_its_bytes_and_warns_if_it_outlasts_the_notice(tmp_path, monkeypatch, capsys):

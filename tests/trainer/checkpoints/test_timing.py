@@ -2,14 +2,13 @@
 
 import functools
 
-import jax
 import numpy as np
 import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, loop, processes
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
-from tests.trainer.run.small import task_with, train
+from tests.trainer.run.small import train
 from tests.trainer.run.test_verdict import overshooting_task
 
 
@@ -62,15 +61,6 @@ def test_extra_saves_take_a_tenth_of_a_long_run():
     while (now := now + 60) < 36_000:
         saving += 30 * timer.allows_extra_save(saving)
     assert saving == pytest.approx(3600, abs=30)
-
-
-def test_an_island_saves_by_time_too(tmp_path, monkeypatch):
-    steps = []
-    monkeypatch.setattr(loop, "SaveTimer", functools.partial(SaveTimer, now=lambda: 240 * len(steps)))
-    config = trainer.load_config(task=task_with(), num_workers=1, batch_size=32, epochs=1, checkpoint={"keep": 9})
-    options = {"name": "a", "roster": tmp_path / "roster", "plain_text": True, "devices": jax.devices()[:1]}
-    trainer.train_island(config, tmp_path / "a", on_step=steps.append, **options)
-    assert checkpoints.steps(tmp_path / "a") == [0, 3, 6, 8]
 
 
 def test_a_resume_does_not_name_what_a_new_run_would_take_too(tmp_path, capsys):

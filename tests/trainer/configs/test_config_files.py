@@ -10,7 +10,7 @@ from crossover_jax.trainer import train
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import make_request
-from crossover_jax.trainer.settings.sizes import fill_island_sizes, fill_sizes
+from crossover_jax.trainer.settings.sizes import fill_sizes
 from tests.trainer.settings.resolving import parse_command as parsed
 from tests.trainer.settings.resolving import resolve_for_hosts
 
@@ -139,11 +139,6 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
 def test_sizes_that_are_left_open_fit_the_devices(words, hosts, devices, expected):
     config = fill_sizes(parsed("--config=finetune", *words), num_hosts=hosts, devices_per_host=devices)
     assert (config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size) == expected
-
-
-def test_an_island_evaluates_on_its_own_devices():
-    config = fill_island_sizes(parsed("--config=finetune"), num_devices=4)
-    assert (config.num_workers, config.batch_size, config.eval_batch_size) == (2, 16, 8)
 
 
 def test_a_run_is_refused_before_it_writes_into_its_own_data(tmp_path):

@@ -17,7 +17,6 @@ from crossover_jax.trainer.core import optimizer_use
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
-from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.learning_rate import choose_learning_rate
 from crossover_jax.trainer.settings.optimizer import drop_if_unused
@@ -126,13 +125,6 @@ def test_each_optimizer_of_optax_is_built_as_optax_builds_it():
 def test_an_optimizer_that_cannot_run_is_refused_in_a_sentence(keys, message):
     with pytest.raises(ValueError, match=message):
         trainer.train(config_with(**keys), "run")
-
-
-def test_an_island_refuses_an_optimizer_s_file_without_running_it():
-    pathlib.Path("mine.py").write_text("open('ran', 'w')")
-    with pytest.raises(ValueError, match="one that an island can run alone"):
-        check_island_settings(config_with(optimizer="mine.py:make"))
-    assert not pathlib.Path("ran").exists()
 
 
 def with_lion(optimizer):

@@ -1,17 +1,14 @@
 """The trainer sends differences when it fine-tunes on a narrow wire, and warns where rounding keeps workers apart."""
 
-import dataclasses
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from crossover_jax.trainer import tasks, train
+from crossover_jax.trainer import train
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import sends_deltas
-from crossover_jax.trainer.islands.program import initial_reference, make_island_program
 from crossover_jax.trainer.task import Task, Variables
 
 SIZE, WARNING = 768, "more than training, keeps the workers apart"
@@ -87,24 +84,3 @@ def test_a_run_resumes_to_the_same_bits_and_other_workers_get_the_same_reference
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
     fewer, _ = train.train(configured(steps=30, num_workers=2), tmp_path / "parts", resume=Resume("overlap", ["steps"]))
     assert np.asarray(fewer.algorithm.reference["w"]).tobytes() == np.stack([FIRST] * 2).tobytes()
-
-
-@pytest.mark.parametrize(
-    ("keys", "given", "dtype"),
-    [
-        ({}, {"pretrained": Variables({"w": FIRST})}, jnp.bfloat16),
-        ({}, {"frozen": {"base": FIRST}}, jnp.float32),
-        ({"relative": True}, {}, jnp.float32),
-        ({"relative": False}, {"frozen": {"base": FIRST}}, None),
-        ({}, {}, None),
-    ],
-)
-def test_islands_send_differences_where_a_mesh_does(keys, given, dtype, monkeypatch):
-    config = configured(**keys)
-    task = dataclasses.replace(make_task(config), pretrained=None, init=lambda key: {"w": jnp.float32(FIRST)})
-    monkeypatch.setattr(tasks.own, "make_task", lambda *_: dataclasses.replace(task, **given))
-    made = make_island_program(config)
-    reference = initial_reference(made, made.init())
-    assert (reference is not None) == sends_deltas(config, made.program.task) == (dtype is not None)
-    if reference is not None:
-        np.testing.assert_array_equal(reference["w"], FIRST.astype(dtype)[None], strict=True)

@@ -192,9 +192,3 @@ def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
         assert counted <= 2 * 4 * row["sent_bytes/exchange"]
         trainer.export(tmp_path / "run", tmp_path / "model", step="last")
         assert f"| loss | {row['eval/mean/loss']:.4f} |" in (tmp_path / "model" / "README.md").read_text()
-
-
-@pytest.mark.slow
-def test_the_kernel_counts_what_islands_report(tmp_path):
-    rows, counted = launched(tmp_path, {"crossover.wire": "int4", "relative": True}, "--islands=4")
-    assert sum(row["sent_bytes/total"] for row in rows) == pytest.approx(counted, rel=0.1)

@@ -14,7 +14,6 @@ from crossover_jax.trainer import data
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.grain_pipelines import Epochs
 from crossover_jax.trainer.data.partition import Partition
-from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.tasks.partitioning import make_partition
 from tests.trainer.helpers import assert_same_bits, override_config, small_config
 
@@ -118,9 +117,3 @@ def test_a_named_data_set_is_split_by_its_labels(data_dir):
 def test_data_that_cannot_be_split_are_refused(task, cause, tmp_path):
     with pytest.raises(ValueError, match=cause):
         trainer.train(trainer.load_config(**KEYS), tmp_path, task=task, devices=jax.devices()[:1])
-
-
-@pytest.mark.parametrize("keys", [{}, {"task": "mine.py"}])
-def test_islands_refuse_a_partition(keys):
-    with pytest.raises(ValueError, match=r"`config\.dataset\.partition` must be 'iid' for islands"):
-        check_island_settings(trainer.load_config(**keys, **{"dataset.partition": "by_label"}))

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from crossover_jax.trainer.launch import files
+from tests.cases import where_installed
 from tests.from_wheel import copy_of_the_clone
 from tests.trainer.helpers import read_rows
 from tests.trainer.launchers import (
@@ -25,8 +26,8 @@ from tests.trainer.launchers import (
     write_wheel,
 )
 
-SCRIPTS = {"by_hand.sh", "islands.sbatch", "openmpi.sh", "slurm.sbatch", "spot.sh", "tpu_pod.sh"}
-MANIFESTS = {"indexed_job.yaml", "islands.yaml", "jobset.yaml", "jobset_tpu.yaml"}
+SCRIPTS = set(where_installed(["by_hand.sh", "islands.sbatch", "openmpi.sh", "slurm.sbatch", "spot.sh", "tpu_pod.sh"]))
+MANIFESTS = set(where_installed(["indexed_job.yaml", "islands.yaml", "jobset.yaml", "jobset_tpu.yaml"]))
 
 
 def test_all_files_are_written_and_the_scripts_are_executable(tmp_path):
@@ -40,9 +41,9 @@ def test_all_files_are_written_and_the_scripts_are_executable(tmp_path):
 
 
 def test_a_changed_file_is_kept_and_nothing_else_is_written(tmp_path):
-    [script] = files.write(tmp_path, ["spot.sh"])
+    [script] = files.write(tmp_path, ["openmpi.sh"])
     script.write_text("mine")
-    with pytest.raises(FileExistsError, match=r"spot\.sh"):
+    with pytest.raises(FileExistsError, match=r"openmpi\.sh"):
         files.write(tmp_path)
     assert list(tmp_path.iterdir()) == [script]
     assert files.write(tmp_path, ["Dockerfile"]) == [tmp_path / "Dockerfile"]
@@ -50,16 +51,16 @@ def test_a_changed_file_is_kept_and_nothing_else_is_written(tmp_path):
 
 
 def test_nothing_is_written_through_a_link(tmp_path):
-    (tmp_path / "spot.sh").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(FileExistsError, match=r"spot\.sh"):
-        files.write(tmp_path, ["spot.sh"])
+    (tmp_path / "openmpi.sh").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(FileExistsError, match=r"openmpi\.sh"):
+        files.write(tmp_path, ["openmpi.sh"])
     assert not (tmp_path / "elsewhere").exists()
 
 
 @pytest.mark.parametrize(
     ("directory", "names", "message"),
     [
-        ("new", ["spot.sh", "slurm"], r"one of .*slurm\.sbatch.*, got 'slurm'"),
+        ("new", ["openmpi.sh", "slurm"], r"one of .*slurm\.sbatch.*, got 'slurm'"),
         ("new", ["../files.py"], "must be one of"),
         ("gs://bucket/launch", [], "a folder of this machine"),
         ("notes", [], "got the file notes"),
@@ -123,7 +124,7 @@ def build_with_a_stand_in(tmp_path):
 
 @pytest.mark.parametrize("name", sorted(MANIFESTS))
 def test_each_file_for_kubernetes_names_a_build_that_asks_for_the_jax_of_its_devices(name, build_with_a_stand_in):
-    text = (files.TEMPLATES / name).read_text()
+    text = files.available()[name].read_text()
     [accelerator] = re.findall(r"IMAGE .*Dockerfile.*ACCELERATOR=(\w+)", text)
     expected = "jax[tpu]" if "google.com/tpu" in text else "jax[cuda12]"
     *_, package, jax = build_with_a_stand_in(accelerator, "0.3.0")
@@ -157,7 +158,7 @@ def test_the_commands_for_cpus_make_an_environment_in_which_a_pods_command_train
         assert done.returncode == 0, done.stderr
 
     run("crossover-jax", "launch-files", "launch")
-    assert sorted(os.listdir(folder / "launch")) == files.available()
+    assert sorted(os.listdir(folder / "launch")) == list(files.available())
     run("python", "-c", "import cryptography, gcsfs")  # for keys and buckets
     assert list_unpinned_packages(tmp_path / "base/bin/python") == []
 

@@ -11,12 +11,13 @@ import pytest
 from jax._src import compiler
 from jax._src import config as jax_config
 
-from crossover_jax.commands import training
+from crossover_jax.__main__ import COMMANDS
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.launch import files, local
 from crossover_jax.trainer.launch.flags import find_flag_value
 from crossover_jax.trainer.settings.flags import load_flags
+from tests.cases import where_installed
 from tests.trainer.launchers import (
     ROOT,
     SUBMITTED,
@@ -67,7 +68,7 @@ def started(name, stub, *flags, **variables):
         [(_, words, env)] = run_with_stubs(stub, [*container["command"], *container["args"]], env)
     else:
         [(_, words, env)] = run_with_stubs(
-            stub, ["bash", files.TEMPLATES / name, *flags], SUBMITTED | CLUSTER | variables
+            stub, ["bash", files.available()[name], *flags], SUBMITTED | CLUSTER | variables
         )
     if name == "by_hand.sh":
         [(_, words, env)] = run_with_stubs(stub, shlex.split(words[-1]), {})
@@ -90,7 +91,9 @@ def test_config_and_batch_of_a_users_own_run_are_left_to_the_trainer(name, stub)
     config, batch_size, _ = chosen("--config.dataset.data_dir=elsewhere")
     assert (config, int(batch_size) % 256) == ("fashion_mnist", 0)
     words, _ = started(name, stub, "--dataset", "cifar10", "--num-workers=3", "--batch_size", "6", "--data_dir=mine")
-    args = parse_flags(training.ISLAND, ["--name=a", *(word for word in words if word not in ("train", "island"))])
+    is_island = any(word.startswith("--roster") for word in words)
+    [command] = [command for command in COMMANDS if command.name == ("island" if is_island else "train")]
+    args = parse_flags(command, [word for word in words if word not in ("train", "island")])
     config = load_flags(args.config, args.overrides).config
     assert (config.num_workers, config.batch_size, config.dataset.data_dir, config.dataset.augment) == (
         3,
@@ -144,7 +147,7 @@ def test_a_hang_ends_after_two_hours_unless_the_user_has_chosen(name, stub):
     assert started(name, stub, CROSSOVER_JAX_WATCHDOG="0")[1]["CROSSOVER_JAX_WATCHDOG"] == "0"
 
 
-@pytest.mark.parametrize("name", [*ON_GPUS, "islands.sbatch"])
+@pytest.mark.parametrize("name", where_installed([*ON_GPUS, "islands.sbatch"]))
 def test_models_are_kept_in_a_shared_folder_and_neither_a_login_nor_a_cache_is_lost(name, stub):
     _, env = started(name, stub, HOME=str(stub))
     assert (env["HF_HOME"], env["HF_TOKEN_PATH"]) == ("/shared/huggingface", f"{stub}/.cache/huggingface/token")
@@ -195,9 +198,10 @@ def test_the_launcher_says_what_it_starts_and_that_accelerators_stay_idle(tmp_pa
     assert advice.endswith("--devices-per-process=1")
 
     (tmp_path / "nvidia0").touch()
-    assert local.main(["--islands=3", "--", f"--workdir={tmp_path}"], program=["true"]) == 0
-    first, warning, _ = capsys.readouterr().out.splitlines()
-    assert first == "launch: starting 3 islands of 1 process with 1 virtual CPU device each: 3 devices on 2 cores"
+    assert (
+        local.main(["--processes=1", "--devices-per-process=1", "--", f"--workdir={tmp_path}"], program=["true"]) == 0
+    )
+    _, warning = capsys.readouterr().out.splitlines()
     assert "accelerators stay idle" in warning
 
 

@@ -245,7 +245,6 @@ def test_a_config_that_cannot_be_loaded_is_one_line():
     ("wrong", "said"),
     [
         (["--shrink"], "--shrink needs --restarts"),
-        (["--islands=2", "--shrink", "--restarts=1"], "--shrink is for processes of one job"),
         (["--processes=-1"], "`--processes` must not be negative, got -1"),
     ],
 )

@@ -129,7 +129,7 @@ def table():
 def planned_run(config, devices, cluster):
     """As `preflight` makes it."""
     config, task, _ = settle(config, cluster, None)
-    return AbstractRun(config, task, devices, num_steps=1000, is_island=False)
+    return AbstractRun(config, task, devices, num_steps=1000)
 
 
 @pytest.mark.parametrize(("platform", "layout", "algorithm", "optimizer", "model"), list(table()))

@@ -21,7 +21,7 @@ WEIGHTS_8B = 8_030_261_248  # as published for Llama 3.1
 
 
 def cluster_for(case):
-    return gpu_cluster(parse_topology(case.topology), is_island=case.island)
+    return gpu_cluster(parse_topology(case.topology))
 
 
 def resolved(case, folder, given=(), recorded=None, cluster=None):
@@ -58,7 +58,6 @@ def test_8b_in_full_is_sharded_over_a_host_and_holds_twelve_bytes_per_weight(tmp
         (Case("8B", "full", "h100:4x8"), {"inner.fsdp": 16}, (2, 16, 1)),
         (Case("8B", "full", "h100:4x8"), {"inner.fsdp": 1}, (4, 1, 1)),
         (Case("8B", "full", "h100:1x8"), {"inner.tensor": 2}, (1, 4, 1)),
-        (Case("70B", "LoRA", "a100-40gb:2x4", island=True), {}, (2, 8, 1)),
     ],
     ids=str,
 )

@@ -67,26 +67,6 @@ def test_a_run_shards_as_the_preflight_does_and_reports_its_devices(set_pool, mo
     assert findings["checkpoint_bytes"] == sum(leaf.nbytes for leaf in jax.tree.leaves(state))
 
 
-@pytest.mark.slow
-def test_so_does_an_island(set_pool, tmp_path):
-    set_pool(40 * MIB)  # its messages take 4
-    devices = jax.devices()[:4]
-    state, _ = trainer.train_island(
-        linear_config(num_workers=1),
-        tmp_path / "a",
-        name="a",
-        roster=tmp_path / "roster",
-        found=True,
-        plain_text=True,
-        bind="127.0.0.1:0",
-        patience=1.0,
-        devices=devices,
-    )
-    assert state.params["w"].addressable_shards[0].data.nbytes == MIB
-    recorded = json.loads((tmp_path / "a" / "config.json").read_text())
-    assert preflight.preflight(linear_config(num_workers=1), devices, island=True)["layout"].items() <= recorded.items()
-
-
 @pytest.mark.parametrize(
     "keys",
     [

@@ -121,18 +121,6 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
     assert_is_the_optimum(read_model(tmp_path / "killed")[2])
 
 
-@pytest.mark.parametrize("algorithm", ["crossover", "streamed diloco"])
-def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_path):
-    (tmp_path / "fuse").write_text("run/b/checkpoints/20")
-    # The kill costs up to a quarter of the steps, and an undisturbed DiLoCo needs about 200 to reach the optimum.
-    output = launch(["--islands=2"], "run", ALGORITHMS[algorithm] | {"steps": 320}, "--pace_ms=30")
-    assert "island b was killed by SIGKILL; restart 1 of 1" in output
-    assert not (tmp_path / "away").exists()  # it has trained again
-    a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
-    jax.tree.map(lambda x, y: np.testing.assert_array_equal(x, y, err_msg=output), a.params, b.params)
-    assert_is_the_optimum(a)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_workers", "rank", "models"), [(4, None, 0.31), (32, 9, 0.83)])
 def test_processes_take_the_advice_and_keep_it_after_a_kill_and_in_one_process(num_workers, rank, models, tmp_path):

@@ -3,7 +3,6 @@
 import json
 import os
 import pathlib
-import re
 import signal
 import socket
 import subprocess
@@ -191,33 +190,6 @@ def test_sigterm_ends_all_after_the_same_period_whenever_each_gets_it(tmp_path, 
     assert codes() == [processes.PREEMPTED] * 2
     assert checkpoints.steps(tmp_path)[-1] == end
     assert have_said("during set-up", 1)
-
-
-ISLAND_THAT_COUNTS = """
-import atexit, sys
-from crossover_jax.trainer import processes
-from crossover_jax.trainer.cli import island
-fetched, fetch = [], processes.fetch
-processes.fetch = lambda tree: fetched.append(1) or fetch(tree)
-atexit.register(lambda: print("fetched", len(fetched), file=sys.stderr))
-island.main(sys.argv[1:])
-"""
-
-
-def test_all_hosts_of_an_island_run_the_programs_of_its_step_log(tmp_path, data_dir, cleanup):
-    words = [*FLAGS, f"--config.dataset.data_dir={data_dir}", "--config.num_workers=1", "--config.steps=3"]
-    words += [f"--workdir={tmp_path / 'a'}", f"--roster={tmp_path / 'roster'}", "--name=a", "--plain_text"]
-    words += [f"--step_log={tmp_path / 'new' / 'steps'}", f"--coordinator=localhost:{job.free_port()}"]
-    environment = {**os.environ, "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
-    for i in range(2):
-        command = [sys.executable, "-c", ISLAND_THAT_COUNTS, *words, "--num_processes=2", f"--process_id={i}"]
-        cleanup.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
-    errors = [process.communicate(timeout=300)[1] for process in cleanup]
-    assert [process.returncode for process in cleanup] == [0, 0], errors
-    first, second = (re.search(r"fetched (\d+)", text)[1] for text in errors)
-    assert first == second
-    losses = [float(line.split()[-1]) for line in (tmp_path / "new" / "steps").read_text().splitlines()]
-    assert losses == pytest.approx([row["train/loss"] for row in rows_of(tmp_path / "a")], abs=1e-5)
 
 
 def test_a_coordinators_port_that_is_taken_is_one_sentence(monkeypatch):

@@ -17,11 +17,10 @@ import numpy as np
 import orbax.checkpoint as ocp
 import pytest
 
-from crossover_jax import islands, trainer
+from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.quiet import silence_orbax
-from crossover_jax.trainer.islands.ended import mark_ended
-from tests.trainer.run.small import task_with, train, warnings_in
+from tests.trainer.run.small import task_with, train
 
 
 @pytest.mark.parametrize("library", [pickle, cloudpickle])
@@ -34,7 +33,8 @@ def test_help_and_type_checkers_know_the_public_functions():
     assert "on_step: " in trainer.train.__doc__
     assert "merge: " in trainer.export.__doc__
     stub = ast.parse(pathlib.Path(trainer.__file__).with_suffix(".pyi").read_text())
-    declared = {alias.asname: node.module for node in stub.body for alias in node.names}
+    imports = [node for node in stub.body if isinstance(node, ast.ImportFrom) and node.module != "typing"]
+    declared = {alias.asname: node.module for node in imports for alias in node.names}
     assert declared == {name: f"{trainer.__name__}.{home}" for name, home in trainer._HOMES.items()}
 
 
@@ -95,13 +95,6 @@ def test_an_error_of_orbax_is_not_taken_for_damage(tmp_path, monkeypatch):
             read()
         assert "changed_api" in str(caught.getrepr(style="native"))
     assert checkpoints.steps(run) == [4, 8]
-
-
-def test_an_end_that_cannot_be_marked_is_named(tmp_path, capsys):
-    (tmp_path / "ended").mkdir()
-    mark_ended(islands.directory(tmp_path), 100)
-    (warning,) = warnings_in(capsys)
-    assert f"could not be marked in {tmp_path}" in warning
 
 
 def test_all_code_of_a_user_s_is_ordinary_jax(tmp_path):

@@ -265,24 +265,24 @@ def test_arrays_and_yaml_hold_no_objects(tmp_path):
             load(name)
 
 
-@pytest.mark.parametrize("key", ["algorithm", "optimizer"])
-@pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight", "island's preflight", "island", "sweep"])
-def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
+def load_foreign_config(key, plant):
     pathlib.Path("a.txt").write_text("A line.\n" * 4000)
     pathlib.Path("run/checkpoints").mkdir(parents=True)
     pathlib.Path("run/config.json").write_text(json.dumps({"data": "a.txt", "num_workers": 2, key: "theirs.py"}))
     plant("theirs.py")
-    config = trainer.load_config("run/config.json")
+    return trainer.load_config("run/config.json")
+
+
+@pytest.mark.parametrize("key", ["algorithm", "optimizer"])
+@pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight", "sweep"])
+def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
+    config = load_foreign_config(key, plant)
     starts = {
         "train": lambda: trainer.train(config, "new"),
         "dry run": lambda: describe_settings(config),
         "inspect": lambda: trainer.inspect_data(config),
         "preflight": lambda: preflight(config, jax.devices()[:2]),
-        "island's preflight": lambda: preflight(config, jax.devices()[:1], island=True),
-        "island": lambda: trainer.train_island(
-            config, "new", name="a", roster="roster", plain_text=True, bind="127.0.0.1:0"
-        ),
         "sweep": lambda: make_plan(Grid(base="run/config.json")),
     }
-    with pytest.raises(ValueError, match="island" if "island" in entry else "--trust_code"):
+    with pytest.raises(ValueError, match="--trust_code"):
         starts[entry]()

@@ -65,23 +65,6 @@ def test_a_checkpoint_is_reported_without_waiting_for_the_next_one(tmp_path, mon
     assert [row["step"] for row in rows] == [2, 4, 6, 8]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("wait", "num_records", "end"), [(0.1, 1, "at step 3"), (600, 0, "before its first step")])
-def test_an_island_stops_also_while_it_waits_for_others(wait, num_records, end, tmp_path):
-    records = []
-    site = {
-        "name": "a",
-        "roster": tmp_path / "roster",
-        "found": True,
-        "plain_text": True,
-        "patience": 1.0,
-        "wait": wait,
-    }
-    hooks = {"on_metrics": records.append, "should_stop": lambda: len(records) == num_records}
-    with pytest.raises(trainer.Preempted, match=end):
-        in_thread(trainer.train_island, config_of(num_workers=2), tmp_path / "a", **site, **hooks)
-
-
 def be_process(port, index, workdir):
     jax.distributed.initialize(f"127.0.0.1:{port}", 2, index, cluster_detection_method="deactivate")
     for last in (2, 5):

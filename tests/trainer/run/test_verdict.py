@@ -65,15 +65,6 @@ def test_the_table_tells_the_tokens_that_were_read_from_those_that_were_trained(
     assert table["tokens per second"] == "24 trained, of 128 read"
 
 
-def test_an_island_ends_with_a_verdict_too(tmp_path, capsys):
-    config = trainer.load_config(task=overshooting_task(), num_workers=1, steps=2, schedule={"learning_rate": 1e-7})
-    trainer.train_island(
-        config, tmp_path, name="a", found=True, plain_text=True, patience=1.0, devices=jax.devices()[:1]
-    )
-    assert re.search(r"before training +0.3600\n.*WARNING: the model did not improve", capsys.readouterr().out, re.S)
-    assert "did not improve" in page_of(tmp_path)
-
-
 def test_overfitting_is_named_after_a_resume_and_by_the_export_of_that_model(tmp_path, capsys):
     run = tmp_path / "run"
     with pytest.raises(trainer.Preempted):

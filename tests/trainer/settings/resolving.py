@@ -69,8 +69,8 @@ def resolve_without_task(config, cluster=ONE_DEVICE, recorded=NEW_RUN):
     return config
 
 
-def resolve_for_hosts(config, hosts=4, is_island=False, recorded=NEW_RUN):
-    return resolve_without_task(config, Cluster(Target("cpu"), "cpu", hosts, 2, None, is_island), recorded)
+def resolve_for_hosts(config, hosts=4, recorded=NEW_RUN):
+    return resolve_without_task(config, Cluster(Target("cpu"), "cpu", hosts, 2, None), recorded)
 
 
 def get_stable_values(config, **where):

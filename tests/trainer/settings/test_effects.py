@@ -36,25 +36,27 @@ TEXT = {"model": "decoder", "data": "book.txt"}
 
 
 @pytest.mark.parametrize(
-    ("keys", "unread", "is_island"),
+    ("keys", "unread"),
     [
-        (TASK | {"weighting": "equal", "adamw.b1": 0.5}, {"eval_workers": False, "relative": True}, True),
-        (TASK | {"steps": 5}, {"epochs": 2, "weighting": "equal", "sgd.momentum": 0.9}, False),
-        (TASK, {"dataset.augment": True}, False),
-        (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}, False),
-        (IMAGES | {"gossip_adamw.b2": 0.5}, {"adamw.b2": 0.9, "dataset.held_out": 0.3, "model.base": "b"}, False),
-        (TEXT, {"dataset.classes": "a,b", "model.revision": "v2"}, False),
+        (TASK | {"steps": 5}, {"epochs": 2, "sgd.momentum": 0.9}),
+        (TASK, {"dataset.augment": True}),
+        (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}),
+        (IMAGES | {"gossip_adamw.b2": 0.5}, {"adamw.b2": 0.9, "dataset.held_out": 0.3, "model.base": "b"}),
+        (TEXT, {"dataset.classes": "a,b", "model.revision": "v2"}),
     ],
 )
-def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, tmp_path, monkeypatch, capsys):
+def test_exactly_the_settings_without_effect_are_named(keys, unread, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     for split in ("train", "val"):
         photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3}, seed=len(split))
     (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
-    cluster = FOUR_HOSTS._replace(is_island=is_island)
-    config, task, _ = settle(load_config(**keys, **unread), cluster)
+    config, task, _ = settle(load_config(**keys, **unread), FOUR_HOSTS)
     params = jax.eval_shape(partial(first_variables, task, 0)).params
-    report_settings(config, task, params, num_steps=5, is_island=is_island)
+    report_settings(config, task, params, num_steps=5)
+    assert_named_without_effect(unread, capsys)
+
+
+def assert_named_without_effect(unread, capsys):
     lines = [text for text in capsys.readouterr().out.splitlines() if "has no effect" in text]
     assert sorted(text.removeprefix("WARNING: ").partition("=")[0] for text in lines) == sorted(
         map(format_flag, unread)
@@ -63,7 +65,7 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
 
 def report(config, num_steps=5):
     config, task, _ = settle(config, FOUR_HOSTS)
-    report_settings(config, task, task.init(None), num_steps=num_steps, is_island=False)
+    report_settings(config, task, task.init(None), num_steps=num_steps)
     return config
 
 
@@ -160,7 +162,7 @@ def test_many_workers_with_one_exchange_are_told_the_remedy(keys, is_noted, caps
     keys = {"num_workers": 32, "simulate": "yes", "optimizer": "sgd"} | keys
     config = resolve_for_hosts(load_config(task=line.make_task, **keys))
     task = tasks.make_task(config)
-    report_settings(config, task, first_variables(task, 0).params, num_steps=10, is_island=False)
+    report_settings(config, task, first_variables(task, 0).params, num_steps=10)
     assert ("--algorithm=multi_gossip makes three" in capsys.readouterr().out) == is_noted
 
 

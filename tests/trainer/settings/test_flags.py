@@ -12,7 +12,6 @@ from crossover_jax.trainer.cli import train
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
 from crossover_jax.trainer.launch import shrinking
-from crossover_jax.trainer.launch.islands import island_flags
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.settings.flags import find_key
 from crossover_jax.trainer.settings.origins import origins_text
@@ -104,7 +103,6 @@ def test_the_launcher_adds_no_spelling_that_disagrees():
     assert (
         parse_command(*shrinking.resize_job(job, shrinking.read_shape(job)._replace(workers=4)).flags).num_workers == 4
     )
-    assert "--config.num_workers=2" not in island_flags(job.flags, "a", islands=2)
 
 
 def test_a_dry_run_prints_only_yaml_and_makes_no_folder(capfd):
@@ -114,8 +112,3 @@ def test_a_dry_run_prints_only_yaml_and_makes_no_folder(capfd):
     train.main(["--config=my_config.py", "--lr=0.5", "--config.simulate=yes", "--dry-run"])
     assert yaml.safe_load(capfd.readouterr().out)["schedule.learning_rate"] == 0.5
     assert not pathlib.Path("runs").exists()
-
-
-def test_an_island_does_not_train_in_spite_of_dry_run():
-    with pytest.raises(SystemExit, match="--dry_run must be given to `train`"):
-        read_command_line(training.ISLAND, ["--name=a", "--dry-run"])

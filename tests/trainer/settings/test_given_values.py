@@ -19,7 +19,7 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer import hub_server, line
-from tests.trainer.settings.resolving import get_stable_values, parse_command, resolve_for_hosts, store
+from tests.trainer.settings.resolving import get_stable_values, resolve_for_hosts, store
 
 hub = hub_server.hub
 FINETUNE = {"model": "llama", "data": "chat.jsonl"}
@@ -107,11 +107,6 @@ def test_an_assignment_is_an_argument(key, value):
         != get_stable_values(load_config("lm"))
     )
     assert (get_stable_values(config)["steps"] is None) == (key == "epochs")
-
-
-def test_a_mesh_checks_the_keys_of_islands_too():
-    with pytest.raises(ValueError, match=r"`config\.weighting` must be one of"):
-        resolve_for_hosts(parse_command("--config.weighting=nonsense"))
 
 
 def closure(local_steps):

@@ -24,7 +24,7 @@ KEYS = migrate_config(DEFAULTS).keys()
 RECORDED = dict(map(json.loads, (make.HERE / "resolved_0.9.jsonl").read_text().splitlines()))
 
 
-def resolve_case(case, *flags):
+def resolve_case(case, *flags, settle=settle):
     """Return the values of "NAME new", "NAME resumed" or "HOSTS FLAGS" under the keys that 0.9 had."""
     name, *words = case.split()
     record = None
@@ -36,7 +36,7 @@ def resolve_case(case, *flags):
             run = pathlib.Path("run")
             record = checkpoints.load_record(run, checkpoints.steps(run)[-1])._replace(provenance={})
         words = re.findall(r"--(?:config|model|data|lora|link|task|algorithm|optimizer)\S+", COMMANDS[name])
-    cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
+    cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None)
     values = as_json(settle(parse_command(*words, *flags), cluster, None, read_stored_settings(record)).config)
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     if record is None or record.config.get("dataset.date") is None:
@@ -44,8 +44,17 @@ def resolve_case(case, *flags):
     return {key: value for key, value in values.items() if key in KEYS or "options." in key}
 
 
-@pytest.mark.parametrize("case", slow_except(list(RECORDED), *list(RECORDED)[::7]))
+def select_cases(*, of_islands):
+    cases = [case for case in RECORDED if ("island" in case) == of_islands]
+    return slow_except(cases, *(case for case in list(RECORDED)[::7] if case in cases))
+
+
+@pytest.mark.parametrize("case", select_cases(of_islands=False))
 def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
+    check_case(case, tmp_path, monkeypatch)
+
+
+def check_case(case, tmp_path, monkeypatch, settle=settle):
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
@@ -58,4 +67,4 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
     plain = [f"--config.{key}=True" for key in ("adamw.plain", "muon.plain") if expected.pop(key, False)]
-    assert resolve_case(case, *([] if case.endswith("resumed") else plain)) == expected
+    assert resolve_case(case, *([] if case.endswith("resumed") else plain), settle=settle) == expected

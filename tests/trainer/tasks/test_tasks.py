@@ -26,7 +26,6 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.split import Draw
-from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.task import Loss, Task, Variables
 from crossover_jax.trainer.tasks.checks import _check_state
@@ -155,16 +154,6 @@ def test_every_algorithm_trains_a_task_alike_on_a_mesh_and_simulated(name, confi
     on_mesh, _ = train.train(override_config(config, simulate="no"), tmp_path / "mesh", devices=jax.devices()[:4])
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), simulated.params, on_mesh.params)
     assert rows[-1]["eval/mean/loss"] < held_out({"change": FIRST, "bias": 0.5})["loss"]
-
-
-def test_an_island_steps_as_one_worker(config_of):
-    made = make_island_program(config_of(num_workers=1, algorithm="crossover"))
-    state = made.init()
-    for step, batch in zip(range(STEPS), made.batches("a@1", 0.0), strict=False):
-        state, _ = made.step(state, batch, step, RATE, "a@1")
-    params, _ = in_numpy()
-    np.testing.assert_allclose(state.params["change"][0], params["change"], atol=1e-5)
-    assert made.evaluate(STEPS, state)["eval/mean/loss"] == pytest.approx(held_out(params)["loss"], rel=1e-5)
 
 
 def test_a_run_keeps_its_frozen_weights_out_of_checkpoints_and_refuses_others(config_of, tmp_path):

@@ -23,7 +23,7 @@ RUN set -- crossover_jax-*.whl \
     && if [ "$#" -ne 1 ]; then echo "The folder must have one wheel of crossover_jax, got $*." >&2; exit 2; fi \
     && python -m zipfile --extract "$1" wheel \
     && pip install --no-cache-dir --constraint wheel/crossover_jax/trainer/launch/constraints.txt \
-      "./$1[huggingface,gcs,islands]" "jax[$ACCELERATOR]" \
+      "./$1[huggingface,gcs]" "jax[$ACCELERATOR]" \
     && rm -r wheel
 
 # GKE mounts NVIDIA's driver here, and leaves it to the image to look.

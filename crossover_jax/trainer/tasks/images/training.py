@@ -106,7 +106,7 @@ def with_export(task: Task, config: Plan) -> Task:
 
 
 def shared_settings(task: Task) -> dict[str, str | None]:
-    """Return an image task's classes and pixel range as config values, so that other islands can use the same.
+    """Return an image task's classes and pixel range as config values, so that other data can get the same.
 
     The result is empty for other tasks.
     """

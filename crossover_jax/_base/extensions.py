@@ -1,0 +1,55 @@
+"""The table of extensions: folders of this package that import the core, and that the core never imports.
+
+The core reaches an extension only through its entry here, and works without any whose folder is missing. An entry
+point is written "MODULE:NAME", and is imported when a user asks for it. Commands and config keys must be known before
+that, so their files are read by themselves, without the package around them.
+"""
+
+import importlib.util
+import pathlib
+from collections.abc import Mapping, Sequence
+from types import ModuleType
+from typing import NamedTuple
+
+PACKAGE = pathlib.Path(__file__).parents[1]
+
+
+class Extension(NamedTuple):
+    """The entry points of one extension. Paths are relative to its folder."""
+
+    folder: pathlib.Path
+    commands: str  # a file with `ENTRIES`, which add commands, or replace the core's of the same name
+    keys: str  # a file with `extend`, which takes the declarations of the config's keys and returns them with its own
+    key_names: Sequence[str]  # of these own keys, which every stored run has
+    functions: Mapping[str, str]  # what it adds to `crossover_jax.trainer`, or replaces there
+    checks: Mapping[str, str]  # for `doctor`, by title; each takes this process's devices
+    launch_files: str  # a folder, for `launch-files`
+    results: Sequence[str]  # names by which a folder is known to hold its results
+
+    def read(self, path: str) -> ModuleType:
+        """Run one of its files of declarations, which may import only the core."""
+        spec = importlib.util.spec_from_file_location(pathlib.PurePath(path).stem, self.folder / path)
+        assert spec is not None
+        assert spec.loader is not None
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module
+
+
+EXTENSIONS = (
+    Extension(
+        PACKAGE / "islands",
+        commands="commands/declarations.py",
+        keys="trainer/keys.py",
+        key_names=("fitted", "weighting", "diloco.offload"),
+        functions={
+            "train_island": "crossover_jax.islands.trainer.train:train_island",
+            "export": "crossover_jax.islands.trainer.export:export",
+        },
+        checks={"islands' outer step": "crossover_jax.islands.commands.outer_step:check"},
+        launch_files="launch/templates",
+        results=("roster",),
+    ),
+)
+INSTALLED = tuple(each for each in EXTENSIONS if (each.folder / each.commands).is_file())
+MISSING_KEYS = tuple(name for each in EXTENSIONS if each not in INSTALLED for name in each.key_names)
