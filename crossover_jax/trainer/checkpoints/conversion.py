@@ -112,7 +112,7 @@ def _squares_mean_gradient(settings: Settings) -> bool:
 def _read_signal_shares(adam: ScaleByGossipAdamState | SharedAdamState) -> jax.Array:
     """Return the share of each leaf's second moment that is not noise. Without an estimate it is 1, for small steps."""
     if isinstance(adam, SharedAdamState):
-        return jnp.clip(1 - adam.noise, 0, 1)
+        return jnp.clip(1 - adam.noise[: len(_sum_moments(adam.nu))], 0, 1)  # without leaves, it holds a stand-in
     signals, totals = jnp.array(adam.signal), jnp.array(_sum_moments(adam.nu))
     return jnp.where(signals == 0, 1.0, jnp.clip(signals / totals, 0, 1))
 
@@ -135,7 +135,7 @@ def _enter_gossip_adam(adam: ScaleByGossipAdamState | SharedAdamState, shares: j
     totals = jnp.array(_sum_moments(adam.nu))
     shares = jnp.ones_like(totals) if shares is None else shares
     if isinstance(adam, SharedAdamState):
-        return adam._replace(noise=1 - shares)
+        return adam._replace(noise=adam.noise.at[: len(shares)].set(1 - shares))
     return adam._replace(signal=tuple(jnp.maximum(shares, LEAST_SHARE) * totals))
 
 

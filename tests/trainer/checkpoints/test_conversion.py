@@ -146,6 +146,15 @@ def test_the_share_of_noise_carries_over_between_gossips_and_scales_the_moment_f
     np.testing.assert_allclose([plain.nu["a"][0], plain.nu["z"][0]], [2 * (0.25 + 0.75 / 16), 1 / 16], rtol=1e-6)
 
 
+@pytest.mark.parametrize(("first", "second"), [*itertools.permutations(["plain", "gossip", "default"], 2)])
+def test_an_adam_to_which_muon_leaves_no_weight_converts(first, second):
+    gossip = cj.scale_by_gossip_adam(16).init({})
+    states = {"plain": optax.scale_by_adam().init({}), "gossip": gossip, "default": with_posted_statistics(gossip)}
+    was, now = (ALLREDUCE if name == "plain" else GOSSIP for name in (first, second))
+    converted = convert_optimizer_state(states[first]._replace(count=np.int32(7)), states[second], was, now)
+    assert_same_bits(converted, states[second]._replace(count=np.int32(7)))
+
+
 @pytest.mark.parametrize(
     ("first", "second"),
     [({"muon.plain": True}, {"muon.plain": False}), ({}, {"mean_rank": 0}), ({}, {"num_workers": 1})],
