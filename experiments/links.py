@@ -1,4 +1,4 @@
-"""Draws the README's plot of step times against bandwidth and prints its tables, from the results of `compile_8b`.
+"""Draws the plot of step times against bandwidth and prints the manual's tables, from the results of `compile_8b`.
 
 python -m experiments.links docs/links.svg
 """

@@ -3,7 +3,7 @@
     python -m tests.from_wheel
 
 It needs a package index, and nothing installed: whatever a test runner brings along could hide a missing dependency.
-The commands are the README's own, with flags that shorten them.
+The commands are those of the README and of the pages on sweeps and tasks, with flags that shorten them.
 """
 
 import concurrent.futures
@@ -27,7 +27,7 @@ README = ROOT / "README.md"
 STEPS = 4
 SHORT = [f"--config.steps={STEPS}", "--config.eval_batch_size=64"]
 SHORT_SPLIT = "--config.dataset.eval_split=test[:64]"
-SETTINGS_OF_ROWS = [  # of each run that a row of the README's first table starts
+SETTINGS_OF_ROWS = [  # of each run that a row of the README's table of links starts
     [{"algorithm": "allreduce", "allreduce.wire": "bfloat16", "model.name": "decoder"}],
     [{"algorithm": "allreduce", "allreduce.overlap": True}],
     [{"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "model.name": "decoder"}],
@@ -85,9 +85,9 @@ class User:
         self.run(self.home, "pip", "install", *flags, requirement)
 
 
-def readme_command(words):
-    """The one command in the README's blocks that has these words in a row."""
-    lines = [line for block in blocks(README, "bash") for line in commands(block)]
+def find_command(words, page=README):
+    """The one command in a page's blocks that has these words in a row."""
+    lines = [line for block in blocks(page, "bash") for line in commands(block)]
     (line,) = (line for line in lines if line[0] == "crossover-jax" and words in " ".join(line))
     return line
 
@@ -145,7 +145,7 @@ def check_a_row_of_the_table(user, words, expected):
 def check_train_resume_report_and_export(user):
     folder = user.empty_folder()
     run = folder / "runs" / "first"
-    train = [*readme_command("train --workdir=runs/first"), *SHORT, SHORT_SPLIT, "--config.checkpoint.every=2"]
+    train = [*find_command("train --workdir=runs/first"), *SHORT, SHORT_SPLIT, "--config.checkpoint.every=2"]
     user.run(folder, *train)
     checksums = last_checksums(run)
     assert (run / "curves.png").read_bytes().startswith(b"\x89PNG")  # a run without it only warns
@@ -154,9 +154,9 @@ def check_train_resume_report_and_export(user):
     assert "after step 2" in user.run(folder, *train)
     assert last_checksums(run) == checksums
 
-    user.run(folder, *readme_command("report runs/first"))
+    user.run(folder, *find_command("report runs/first"))
     assert "<svg" in (run / "report.html").read_text()
-    user.run(folder, *readme_command("export runs/first"))
+    user.run(folder, *find_command("export runs/first"))
     check_eval_and_the_card(user, run, folder / "model")
 
 
@@ -177,8 +177,9 @@ def check_eval_and_the_card(user, run, model):
 
 def check_the_sweep(user):
     folder = user.empty_folder()
+    command = find_command("partition=dirichlet", ROOT / "docs" / "sweeps.md")
     # Two seeds are the fewest that give intervals.
-    user.run(folder, *readme_command("sweep"), "--seeds=2", *SHORT, SHORT_SPLIT)
+    user.run(folder, *command, "--seeds=2", *SHORT, SHORT_SPLIT)
     (sweep,) = folder.glob("runs/*")
     assert "<svg" in (sweep / "report.html").read_text()
     with open(sweep / "report-curves.csv") as file:
@@ -188,7 +189,7 @@ def check_the_sweep(user):
 def check_the_task(user):
     folder = user.empty_folder()
     (folder / "my_task.py").write_text(config_files(ROOT / "docs" / "tasks.md")["my_task.py"])
-    user.run(folder, *readme_command("--task=my_task.py"))
+    user.run(folder, *find_command("--task=my_task.py", ROOT / "docs" / "tasks.md"))
     (metrics,) = folder.glob("runs/*/metrics.jsonl")
     accuracy = json.loads(metrics.read_text().splitlines()[-1])["eval/mean/accuracy"]
     assert accuracy > 0.9, accuracy

@@ -99,10 +99,6 @@ def test_every_page_is_in_the_readme_or_in_the_index_of_its_folder():
         assert page == index or page in linked_pages(index), page
 
 
-def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text().split()) <= 1_340
-
-
 def test_the_index_of_benchmarks_names_every_program():
     index = (ROOT / "benchmarks" / "README.md").read_text()
     programs = {path.name for path in ROOT.glob("benchmarks/*.py")} - {"tables.py"}
@@ -423,56 +419,42 @@ def percent_above_allreduce():
 
 
 def figures_of_links():
-    rows, cells = links.read_rows(), many_workers.compare_all(many_workers.read_losses())
+    rows = links.read_rows()
     yield from links.format_advice(rows).splitlines()[2:]
-    conditions = links.read_conditions()
-    for name, workers in (("as above", 8), ("32 hosts", 32)):
-        steps = [x[:, 1].mean() for (_, arm, n, _), x in cells.items() if arm == many_workers.GOSSIP and n == workers]
-        leads = " | ".join(f"{lead:.1f} times" for lead in links.compute_speedups(*conditions[name]))
-        yield f"| {workers} | {leads} | up to {100 * max(steps) - 100:.0f} % |"
-    yield f"{min(min(links.compute_speedups(*condition)) for condition in conditions.values()):.1f} times"
-    yield "50 Gbit/s"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
     yield from (f"{parameters / 1e9:.0f}B", f"{seconds:.1f} s")
     yield f"--params={parameters / 1e9:.2f}e9 --workers=8 --compute-ms={1e3 * seconds:.0f}"
     yield "--micro-batches=4 --link=5gbit"
 
 
-def figures_of_the_paper():
-    yield from map(" | ".join, verdict_table(results("paper_fashion_mnist")))
-    points = by_arm_and_seed("multi_gossip", "accuracy", 100)
-    before, after = (paired(points["AllReduce"], points[arm]).mean for arm in ("one exchange", "multi_gossip"))
-    yield from ("64 workers", f"{before:.2f} to {after:.2f} points")
-
-
 def figures_of_benchmarks():
     (default_run,) = results("default_run")
     yield f"{100 * default_run['accuracy']:.0f} %"
-    four, many = (csv_rows.read(ROOT / f"benchmarks/network/results/{name}.csv") for name in ("race", "race_many"))
-    for rows, *arms in (
-        (four, "auto", "local_sgd"),
-        (four, "default", "local_sgd"),
-        (many, "default", "int8"),
-        (many, "auto", "int8"),
-    ):
-        ours, theirs = (race.seconds_to_target(rows, arm, 12.5).mean() for arm in arms)
-        yield f"{ours / theirs:.2f}"
-    yield f"{many[0]['hosts']} hosts"
+    rows = csv_rows.read(ROOT / "benchmarks/network/results/race.csv")
+    rival = race.seconds_to_target(rows, "local_sgd", 12.5).mean()
+    for arm in ("auto", "default"):
+        yield f"{race.seconds_to_target(rows, arm, 12.5).mean() / rival:.2f}"
+    yield f"{np.mean([row['mbit'] for row in rows if row['link'] == 12.5]):.0f} Mbit/s"
 
 
 def test_every_figure_of_the_readme_follows_from_a_stored_result():
     page = re.sub(r"\]\([^)]*\)", "]", (ROOT / "README.md").read_text())
-    measured = (figures_of_links, figures_of_the_paper, figures_of_benchmarks)
-    sections = [("## Results", "## Run experiments"), ("## The paper's ideas", "## Extensions")]
-    claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
+    measured = (figures_of_links, figures_of_benchmarks)
+    claims = " ".join(page[page.index("## A result") : page.index("## Install")].split())
     page = " ".join(page.split())
     for figure, count in collections.Counter(figure for figures in measured for figure in figures()).items():
         pattern = re.compile(r"(?<![\d.])" + re.escape(re.sub(r"-(?=\d)", "\u2212", figure)))
         assert len(pattern.findall(page)) >= count, figure
         page, claims = pattern.sub("", page), pattern.sub("", claims)
-    # Only a name and a definition remain. The other sections also have versions, flags and counts.
-    assert re.findall(r"(?<![\w.-])\d[\d.]*", claims.replace("Gemma 3", "").replace("95 % interval", "")) == []
-    assert re.findall(r"\d+ %|\d/\d|±|\d s\b|\d times", page) == ["95 %"]
+    # Only the release of the runs remains. The other sections also have versions, flags and counts.
+    assert re.findall(r"(?<![\w.-])\d[\d.]*", re.sub(r"release 0\.\d+", "", claims)) == []
+    assert re.findall(r"\d+ %|\d/\d|±|\d s\b|\d times", page) == []
+
+
+def test_the_bytes_of_a_step_with_32_workers_are_those_of_the_compiled_program():
+    row = links.read_conditions()["32 hosts"][0]["crossover_overlap"]
+    figure = f" {float(row['sent_bytes']) / float(row['parameters']):.2f} bytes per parameter"
+    assert figure in (ROOT / "docs/algorithms.md").read_text()
 
 
 def test_the_page_of_results_links_to_its_figures_and_copies_none():
@@ -493,6 +475,13 @@ def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, files, fo
     shown = list(rows_below(folder, column))
     assert shown
     assert [row for row in shown if row not in measured] == []
+
+
+def test_the_ratios_of_the_race_of_many_hosts_follow_from_stored_runs():
+    rows = csv_rows.read(ROOT / "benchmarks/network/results/race_many.csv")
+    auto, gossip, int8 = (race.seconds_to_target(rows, arm, 12.5).mean() for arm in ("auto", "default", "int8"))
+    page = (ROOT / "benchmarks/README.md").read_text()
+    assert f"needs {auto / int8:.2f} of the time of AllReduce in int8, and the default {gossip / int8:.2f}" in page
 
 
 def test_the_ratios_to_torchft_follow_from_stored_runs():

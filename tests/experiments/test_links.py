@@ -1,4 +1,4 @@
-"""The README's step times follow from a compiled program, as counted by hand."""
+"""The manual's step times follow from a compiled program, as counted by hand."""
 
 import jax
 import numpy as np

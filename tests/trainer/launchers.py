@@ -41,10 +41,10 @@ def wait_for(condition, describe=lambda: ""):
         time.sleep(0.2)
 
 
-def readme_block(word):
-    """Return the README's block of commands that contains this word."""
-    blocks = re.findall(r"^```bash\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-    [block] = [block for block in blocks if word in block]
+def manual_block(script):
+    """Return the block of commands in docs/cluster.md that runs this launch file from a clone."""
+    blocks = re.findall(r"^```bash\n(.*?)^```$", (ROOT / "docs/cluster.md").read_text(), re.DOTALL | re.MULTILINE)
+    [block] = [block for block in blocks if f"experiments/launch/{script}" in block]
     return block
 
 

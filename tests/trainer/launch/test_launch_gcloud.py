@@ -57,7 +57,7 @@ TRAINER = "#!/bin/bash\ntrap 'exit 75' TERM\necho 'set up in 1 s; training'\nwhi
 
 @pytest.fixture
 def pod(tmp_path):
-    """The README's pod at two hosts a slice, for a user who has neither a key nor an agent."""
+    """The manual's pod at two hosts a slice, for a user who has neither a key nor an agent."""
     path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
     if missing := [name for name in PROGRAMS if shutil.which(name, path=path) is None]:
         skip_or_fail_in_ci(f"it needs {', '.join(missing)}: the Google Cloud SDK, openssh-server and iproute2")

@@ -18,8 +18,8 @@ from tests.trainer.launchers import (
     ROOT,
     TINY,
     make_stub,
+    manual_block,
     read_sbatch_options,
-    readme_block,
     slurm_calls,
     slurm_island,
     write_script,
@@ -200,7 +200,7 @@ def test_a_killed_island_comes_back_alone(slurm, tmp_path):
     assert "island-0" in re.findall(r"begins from (.*), at", output)[-1]
 
 
-def test_the_readmes_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, data_dir):
+def test_the_manuals_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, data_dir):
     """Its words run in a clone whose .venv has this interpreter, and a pip that installs nothing.
 
     The nodes' GPUs are only files. To spare memory, this site's sbatch starts one task on each node, not eight.
@@ -211,7 +211,7 @@ def test_the_readmes_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, d
     write_script(tmp_path / ".venv/bin/python", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
     write_script(tmp_path / ".venv/bin/pip", '#!/bin/sh\necho "$@" > installed\n')
     write_script(tmp_path / ".venv/bin/sbatch", '#!/bin/sh\nexec /usr/bin/sbatch --parsable --ntasks-per-node=1 "$@"\n')
-    block = ("bash", "-e", "-c", readme_block("sbatch"))
+    block = ("bash", "-e", "-c", manual_block("slurm.sbatch"))
     with slurm_cluster.run_cluster(tmp_path, num_nodes=4, has_gpus=True) as slurm:
         job = slurm.run("env", "--unset=JAX_PLATFORMS", *block).split()[-1]
         assert "cuda12" in (tmp_path / "installed").read_text()

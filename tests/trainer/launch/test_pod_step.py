@@ -1,4 +1,4 @@
-"""The step of the README's run on TPU slices, exported for TPUs. That needs no libtpu, and precedes partitioning."""
+"""The step of the manual's run on TPU slices, exported for TPUs. That needs no libtpu, and precedes partitioning."""
 
 import re
 import shlex
@@ -16,17 +16,17 @@ from tests.trainer.launchers import (
     Pod,
     extract_train_arguments,
     make_stub,
+    manual_block,
     parse_flag_values,
     read_new_calls,
-    readme_block,
 )
 from tests.trainer.settings.resolving import resolve_without_task
 
 CHIPS_PER_HOST = 4
 
 
-def test_the_readmes_step_exports_for_tpus_and_gossips_only_between_slices(tmp_path, data_dir):
-    exports = [line for line in readme_block("tpu_pod.sh").splitlines() if line.startswith("export ")]
+def test_the_manuals_step_exports_for_tpus_and_gossips_only_between_slices(tmp_path, data_dir):
+    exports = [line for line in manual_block("tpu_pod.sh").splitlines() if line.startswith("export ")]
     variables = dict(word.split("=") for line in exports for word in shlex.split(line, comments=True)[1:])
     num_slices, chips_per_slice = int(variables["SLICES"]), int(variables["ACCELERATOR"].partition("-")[2])
     hosts = [{}] * (num_slices * chips_per_slice // CHIPS_PER_HOST)
