@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from crossover_jax import islands
+from crossover_jax.exchange.codes import Codec
 from crossover_jax.exchange.rounds import Rounds
 from tests.cases import slow_except
 
@@ -105,6 +106,7 @@ def test_workers_exchange(name, monkeypatch):
     together = apart(ran(name)[1])
     monkeypatch.setattr(Rounds, "at_steps", lambda self, tree, steps: tree)
     monkeypatch.setattr(Rounds, "computes_change", lambda self, tree: False)  # or overlap would bypass `at_steps`
+    monkeypatch.setattr(Codec, "subtract", lambda self, theirs, mine: 0 * mine)
     exchange = islands.Island.exchange
     monkeypatch.setattr(
         islands.Island, "exchange", lambda self, params, state: exchange(self, params, state) and params
