@@ -97,9 +97,12 @@ def try_bytes(folder: pathlib.Path, holders: Sequence[int], flags: list[str], _:
     rare, often = Machines(folder / "rare", holders), Machines(folder / "often", holders)
     without_saves = count(rare, "--config.checkpoint.every=1000")
     save = (count(often, "--config.checkpoint.every=1") - without_saves) / (num_steps - 1) / len(FOUR)
-    longer = [f"--steps={num_steps + 1}", "--allow_config_change=steps,schedule.learning_rate", "--lr=0.001"]
-    shutil.rmtree(often.workdir(2))
-    replacement = count(often, *longer) - count(rare, *longer)
+    for i in FOUR:  # as if the run had stopped before its last step
+        shutil.rmtree(often.workdir(i) / f"checkpoints/{num_steps}")
+    replaced = Machines(folder / "replaced", holders)
+    shutil.copytree(often.folder, replaced.folder)
+    shutil.rmtree(replaced.workdir(2).parent)
+    replacement = count(replaced, "--config.checkpoint.every=1") - count(often, "--config.checkpoint.every=1")
     model, state = 4 * 40 * width, list(all_rows(rare.workdir(0)))[-1]["checkpoint_bytes"]
     print(f"a save sends {save:,.0f} bytes per host, {save / model:.2%} of a model of {model:,}")
     print(f"a replacement sends {replacement:,} bytes, {replacement / state:.2f} times a worker's state of {state:,}")

@@ -287,10 +287,14 @@ def test_workers_that_begin_with_loaded_weights_keep_them(finetuned, ordinary):
 
 
 def test_the_workers_mean_gradient_is_clipped_as_with_data_parallelism(ordinary, finetuned):
-    alone, workers = (select(read_checkpoint(folder, 1), "/mu/").values() for folder in (ordinary, finetuned))
-    expected, found = np.concatenate([x.ravel() for x in alone]), np.concatenate([x.mean(0).ravel() for x in workers])
-    print(error := np.linalg.norm(found - expected) / np.linalg.norm(expected))
-    assert error < 0.06  # twice that of the estimated norm
+    def read_gradients(folder, average):
+        moments = (select(read_checkpoint(folder, step), "/mu/").values() for step in (0, 1))
+        first, second = (np.concatenate([average(x).ravel() for x in each]) for each in moments)
+        return np.stack([first, second - 0.9 * first])
+
+    expected, found = read_gradients(ordinary, lambda x: x), read_gradients(finetuned, lambda x: x.mean(0))
+    by_own_norms, by_last_ratio = np.linalg.norm(found - expected, axis=1) / np.linalg.norm(expected, axis=1)
+    assert by_last_ratio < 0.15 < 0.25 < by_own_norms  # the first step has no statistics, and the ratio varies by batch
 
 
 @pytest.mark.parametrize(
