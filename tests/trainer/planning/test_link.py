@@ -103,7 +103,7 @@ def test_the_library_and_the_trainer_build_the_advice(models_per_step, overlap, 
 )
 def test_the_first_screen_has_the_extra_steps(keys, said, capsys):
     config = resolve_for_hosts(load_config(num_workers=4, task=configured().task, **keys))
-    effects.report_settings(config, tasks.make_task(config), {"w": PARAMS}, num_steps=100, is_island=False)
+    effects.report_settings(config, tasks.make_task(config), {"w": PARAMS}, num_steps=100)
     assert re.findall(r"Expect about (\d+) % more steps", capsys.readouterr().out) == said
 
 
