@@ -109,9 +109,14 @@ def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():
         assert first <= allowed, f"{path} imports an extra outside of its functions"
 
 
-def test_only_lowering_sends_messages():
-    senders = [p.name for p in SOURCES if "lax.ppermute(" in p.read_text()]
-    assert senders == ["lowering.py", "collectives.py"]  # the latter carries its permutes where workers share devices
+def test_only_these_files_send_messages_to_peers():
+    call = re.compile(r"\b(lax|tpus)\.(ppermute|pshuffle|psend|(ragged_)?all_to_all)\b")
+    senders = {f"{p.parent.name}/{p.stem}" for p in SOURCES if part_of(p) != "islands" and call.search(p.read_text())}
+    assert senders == {
+        *("exchange/lowering", "exchange/all_to_all", "exchange/swaps"),  # gossip
+        *("exchange/means", "exchange/quantized_allreduce"),  # quantized means
+        *("backends/tpus", "workers/collectives"),  # carry the above on TPUs, and where workers share devices
+    }
 
 
 def test_the_arrows_make_no_circle():

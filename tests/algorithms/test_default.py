@@ -165,6 +165,26 @@ def test_a_mesh_agrees_with_the_simulation(form):
         assert np.abs(x - simulated.weights[name]).mean() < 1e-5
 
 
+ON_A_MESH = {
+    "muon": cj.crossover_muon(1e-3),
+    "micro-batches": cj.with_crossover(optax.MultiSteps(optax.sgd(1e-3), 2).gradient_transformation()),
+}
+
+
+@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "micro-batches"))
+def test_a_mesh_agrees_with_the_simulation_for_other_optimizers(name):
+    def train(workers):
+        tx, rng = ON_A_MESH[name], np.random.default_rng(0)
+        first = draw(rng)
+        state, step = cj.copies((first, tx.init(first)), workers), cj.per_worker(make_step(tx), workers)
+        for _ in range(8):
+            state = jax.block_until_ready(step(state, draw(rng, 4)))
+        return np.concatenate([np.ravel(np.array(x) - first[key]) for key, x in state[0].items()])
+
+    found, expected = train(cj.make_mesh(4, devices=jax.devices()[:4])), train(4)
+    assert np.linalg.norm(found - expected) < 0.01 * np.linalg.norm(expected)
+
+
 @pytest.mark.parametrize("is_dense", [True, False])
 @pytest.mark.parametrize("n", [2, 3, 4, 6, 7, 10, 16, 24, 33, 130])
 def test_workers_meet_in_pairs_that_connect_all(n, is_dense):

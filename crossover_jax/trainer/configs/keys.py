@@ -330,7 +330,9 @@ class CrossoverOverlap(Section):
     wire: str = _exchange("int8", "the dtype of messages", WIRE)
     stream: int = _exchange(1, "4: each step sends a quarter of the model", COUNT)
     all_pairs: bool = _all_pairs()
-    collective: str | None = _free(None, "None: all_to_all for workers of several GPUs", one_of(*COLLECTIVES))
+    collective: str | None = _free(
+        None, "None: one all_to_all on GPUs, where it can hide the messages", one_of(*COLLECTIVES)
+    )
 
 
 class Gossip(Section):

@@ -3,8 +3,8 @@
     crossover-jax train --config=lm
 
 The text is Python's standard library, as in `decoder.py`. Evaluation uses ten slices of its second-to-last tenth, on
-which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
-reaches. Everything else: `keys.py`.
+which learning rates are tuned; the last tenth, "test", is for the end of a study. What it reaches is in
+experiments/studies/README.md, and all other keys are in `keys.py`.
 """
 
 import sysconfig

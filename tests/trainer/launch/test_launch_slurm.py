@@ -24,7 +24,6 @@ from tests.trainer.launchers import (
     write_script,
 )
 
-pytestmark = pytest.mark.tools
 SCRIPTS = where_installed(["slurm.sbatch", "islands.sbatch"])
 
 
@@ -83,6 +82,7 @@ def saved_arrays(workdir, step):
         return jax.tree.leaves(reader.restore(path, args=ocp.args.PyTreeRestore(restore_args=as_numpy)))
 
 
+@pytest.mark.tools
 def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(slurm, tmp_path):
     steps = 600
     small = ["--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=1", "--gpus-per-node=0", "--time=60"]
@@ -113,6 +113,7 @@ def test_a_preempted_job_requeues_and_ends_with_the_bits_of_an_undisturbed_one(s
     assert losses[-1][1] < losses[0][1]
 
 
+@pytest.mark.tools
 def test_a_save_that_outlasts_the_time_limit_requeues_and_scancel_does_not(slurm, tmp_path):
     saves_for_ever = '#!/bin/sh\ntrap "" TERM\ntouch "began-$3-${SLURM_RESTART_COUNT:-0}"\nsleep 900\n'
     python = write_script(tmp_path / "python", saves_for_ever)

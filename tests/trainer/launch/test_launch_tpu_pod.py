@@ -23,8 +23,6 @@ from tests.trainer.launchers import (
     write_wheel,
 )
 
-pytestmark = pytest.mark.tools
-
 # Stands in for `python -m crossover_jax train`. $TODO tells each host what to do.
 TRAINER = """#!/bin/bash
 printf '%s\\n' "$PWD" "$@" > ~/started
@@ -172,6 +170,7 @@ def test_a_run_that_loses_its_slice_while_it_starts_is_not_waited_for(make_pod, 
     assert "n is SUSPENDED" in pod("log", code=1).stderr
 
 
+@pytest.mark.tools
 def test_setup_builds_the_wheel_of_a_git_url_on_this_machine(make_pod, tmp_path):
     clone = copy_of_the_clone(tmp_path / "clone")
     git = ["git", "-C", clone, "-c", "user.name=a", "-c", "user.email=a@example.org"]
@@ -293,6 +292,7 @@ def bare_hosts(folder, python):
     return [env | {"OMPI_COMM_WORLD_RANK": rank} for rank in ("1", "0")]
 
 
+@pytest.mark.tools
 @pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")  # aiohttp, about gcsfs' uploads
 def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bucket, data_dir, tmp_path):
     """Installs from the registry, which must be reachable. JAX is that for CPUs."""

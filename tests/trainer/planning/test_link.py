@@ -107,9 +107,10 @@ def test_the_first_screen_has_the_extra_steps(keys, said, capsys):
     assert re.findall(r"Expect about (\d+) % more steps", capsys.readouterr().out) == said
 
 
-def test_the_one_calls_exchange_is_the_trainers():
+@pytest.mark.parametrize("momentum", [None, 0.9])
+def test_the_one_calls_exchange_is_the_trainers(momentum):
     config = resolve_for_hosts(load_config(num_workers=4, algorithm="crossover_overlap"))
-    optimizer = optax.sgd(0.1)
+    optimizer = optax.sgd(0.1, momentum)
     gradients = jax.tree.map(lambda x: np.random.default_rng(0).normal(size=(4, *x.shape)).astype(x.dtype), PARAMS)
 
     def train(tx):
@@ -118,8 +119,8 @@ def test_the_one_calls_exchange_is_the_trainers():
             return optax.apply_updates(state[0], updates), opt_state
 
         state, step_of_all = cj.copies((PARAMS, tx.init(PARAMS)), 4), cj.per_worker(step, 4)
-        for _ in range(3):
-            state = step_of_all(state, gradients)
+        for scale in (1.0, -2.0, 2.0, -2.0):  # a momentum that turns at every step is damped
+            state = step_of_all(state, optax.tree.scale(scale, gradients))
         return state[0]
 
     trainers = cj.as_optax(make_algorithm(config, optimizer, PARAMS))

@@ -1,5 +1,6 @@
 """Real processes that share no folder, against a run of one process that was never interrupted."""
 
+import re
 import shutil
 
 import jax
@@ -183,6 +184,17 @@ def test_the_last_machine_goes_on_alone_and_keeps_the_model_of_an_interrupted_ev
     assert checkpoints.load_record(machines.workdir(1), STEPS).evaluation_due
     assert_same_bits(train(machines), expected)
     assert_same_bits(read_model(machines.workdir(1))[2].params, expected.params)
+
+
+@pytest.mark.slow
+def test_a_rollback_goes_back_to_the_step_that_it_would_in_one_folder(tmp_path, capsys):
+    keys = KEYS | {"schedule.learning_rate": 1e3, "on_nan": "rollback", "max_rollbacks": 1}
+    with pytest.raises(trainer.Diverged) as error:
+        train_in_one_process(tmp_path, keys)
+    [rollback] = re.findall(r"rollback 1 to step [1-9]\d*", capsys.readouterr().out)
+    output = Machines(tmp_path).train(THREE, flags_of(keys)).outputs[0]
+    assert rollback in output
+    assert str(error.value) in output
 
 
 @pytest.mark.slow
