@@ -188,7 +188,7 @@ def test_the_last_machine_goes_on_alone_and_keeps_the_model_of_an_interrupted_ev
 
 @pytest.mark.slow
 def test_a_rollback_goes_back_to_the_step_that_it_would_in_one_folder(tmp_path, capsys):
-    keys = KEYS | {"schedule.learning_rate": 1e3, "on_nan": "rollback", "max_rollbacks": 1}
+    keys = KEYS | {"schedule.learning_rate": 1e3, "sgd.weight_decay": 0.05, "on_nan": "rollback", "max_rollbacks": 1}
     with pytest.raises(trainer.Diverged) as error:
         train_in_one_process(tmp_path, keys)
     [rollback] = re.findall(r"rollback 1 to step [1-9]\d*", capsys.readouterr().out)
