@@ -127,6 +127,9 @@ def get_topology_desc(topology_name="", platform=None, **kwargs):
 topologies.get_topology_desc = get_topology_desc
 
 
+WITH_TRAINER = ("trainer", "islands/trainer", "sweeps")  # the folders of tests that take longest
+
+
 def pytest_configure(config):
     config.option.loadscopereorder = False  # pytest-xdist would sort files by their number of tests
 
@@ -140,7 +143,7 @@ def pytest_collection_modifyitems(items):
     def rank(item):
         if item.path in with_tools:
             return 0
-        if any(item.path.is_relative_to(ROOT / "tests" / folder) for folder in ("trainer", "islands/trainer")):
+        if any(item.path.is_relative_to(ROOT / "tests" / folder) for folder in WITH_TRAINER):
             return 1
         if item.path.is_relative_to(ROOT / "tests"):
             return 2

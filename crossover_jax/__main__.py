@@ -22,7 +22,7 @@ from typing import NoReturn
 
 from crossover_jax import __version__
 from crossover_jax._base.extensions import INSTALLED
-from crossover_jax.commands import describe, inspection, plan, sweep, tools, training
+from crossover_jax.commands import describe, inspection, plan, tools, training
 from crossover_jax.commands.declaration import Command, Entry
 from crossover_jax.commands.exits import PREEMPTED, ExitAtOnce, exit_at_once
 from crossover_jax.commands.extra import require_trainer
@@ -30,6 +30,7 @@ from crossover_jax.commands.parser import exit_after_help, parse, print_answer, 
 from crossover_jax.commands.screens import PROGRAM, overview
 
 EXIT_GRACE_SECONDS = 10  # that a failed process has to end by itself
+Runner = Callable[[Command, list[str]], int]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -52,6 +53,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             require_trainer(command.name)
     except ValueError as error:
         return report_error(error)
+    if command.name == training.TRAIN.name:  # its imports take seconds
+        print("loading JAX and the trainer ...", file=sys.stderr, flush=True)
     return COMMANDS[command](command, words[1:])
 
 
@@ -103,15 +106,11 @@ def _run_main(module: str, command: Command, words: list[str]) -> int:
     return _import_trainer(module).main(words) or 0
 
 
-def _run_entry(command: Command, words: list[str]) -> int:
-    """Run a command of an extension."""
-    return pkgutil.resolve_name(ENTRIES[command.name].main)(words) or 0
-
-
-def _train(command: Command, words: list[str]) -> int:
-    """Run the command `train`, whose imports take seconds."""
-    print("loading JAX and the trainer ...", file=sys.stderr, flush=True)
-    return _run_main("cli.train", command, words)
+def _run_entry(entry: Entry, replaced: Runner | None, command: Command, words: list[str]) -> int:
+    """Run a command of an extension, or the one that it has replaced."""
+    if replaced is not None and not entry.takes(words):
+        return replaced(command, words)
+    return pkgutil.resolve_name(entry.main)(words) or 0
 
 
 def _generate(command: Command, words: list[str]) -> int:
@@ -136,7 +135,7 @@ def _doctor(command: Command, words: list[str]) -> int:
 
 def _report(args: argparse.Namespace) -> str:
     """Run the command `report`, and return its output."""
-    return _import_trainer("cli.report").run(args)
+    return _import_trainer("reporting.report_page").run(args)
 
 
 def _write_launch_files(args: argparse.Namespace) -> str:
@@ -144,10 +143,8 @@ def _write_launch_files(args: argparse.Namespace) -> str:
     return "\n".join(map(str, written))
 
 
-Runner = Callable[[Command, list[str]], int]
 _OF_CORE: dict[Command, Runner] = {
-    training.TRAIN: _train,
-    sweep.COMMAND: partial(_run_main, "cli.sweep"),
+    training.TRAIN: partial(_run_main, "cli.train"),
     inspection.COMMAND: partial(_run_main, "cli.inspection"),
     tools.LAUNCH: partial(_run_main, "launch.local"),
     tools.LAUNCH_FILES: partial(print_answer, _write_launch_files),
@@ -163,7 +160,6 @@ _OF_CORE: dict[Command, Runner] = {
 }
 _WITH_TRAINER = (
     training.TRAIN,
-    sweep.COMMAND,
     training.PREFLIGHT,
     inspection.COMMAND,
     tools.LAUNCH,
@@ -173,12 +169,22 @@ _WITH_TRAINER = (
     tools.GENERATE,
     tools.PREPARE,
 )
-ENTRIES: dict[str, Entry] = {
-    entry.command.name: entry for each in INSTALLED for entry in each.read(each.commands).ENTRIES
-}
-_BY_NAME = {command.name: (command, runner) for command, runner in _OF_CORE.items()}
-_BY_NAME |= {name: (entry.command, _run_entry) for name, entry in ENTRIES.items()}
-COMMANDS: dict[Command, Runner] = dict(_BY_NAME.values())
+
+
+def _add_extensions() -> tuple[dict[Command, Runner], dict[str, Entry]]:
+    """Return all commands with what runs them, and by name the entries of those that extensions have declared."""
+    commands = {command.name: command for command in _OF_CORE}
+    runners = {command.name: runner for command, runner in _OF_CORE.items()}
+    entries = {}
+    for extension in INSTALLED:
+        for entry in extension.read(extension.commands).entries(commands):
+            name = entry.command.name
+            commands[name], entries[name] = entry.command, entry
+            runners[name] = partial(_run_entry, entry, runners.get(name))
+    return {command: runners[name] for name, command in commands.items()}, entries
+
+
+COMMANDS, ENTRIES = _add_extensions()
 TRAINER_COMMANDS = tuple(command for command in COMMANDS if _needs_trainer(command, []))
 
 if __name__ == "__main__":

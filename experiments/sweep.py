@@ -21,14 +21,14 @@ import numpy as np
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])
 
+from crossover_jax.sweeps.cells import Cell, folder_name
+from crossover_jax.sweeps.slots import slots_of_machine
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.reporting.intervals import interval
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.sweep.cells import Cell, folder_name
-from crossover_jax.trainer.sweep.slots import slots_of_machine
 from experiments.studies.runs import SCORES, scores_of, trained_runs
 from experiments.studies.study import (
     FINAL,

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from crossover_jax._base.extensions import INSTALLED
+from crossover_jax.__main__ import COMMANDS
+from crossover_jax._base.extensions import EXTENSIONS, INSTALLED
 
 ROOT = pathlib.Path(__file__).parents[1]
 ALLOWED = {  # which other folders each folder of the library may import
@@ -59,6 +60,7 @@ def part_of(path):
 
 PACKAGE = ROOT / "crossover_jax"
 ISLANDS = PACKAGE / "islands"
+ON_THE_TRAINER = ("sweeps",)  # the extensions that have no library
 TABLE = PACKAGE / "_base" / "extensions.py"
 ABOVE_LIBRARY = {  # the other folders of the islands, and what they may import besides their library and its layers
     "commands": {"commands", "islands.commands"},
@@ -73,8 +75,9 @@ def upper_folder(path):
     return next((name for name in ABOVE_LIBRARY if path.is_relative_to(ISLANDS / name)), None)
 
 
-SOURCES = [p for p in FILES if part_of(p) not in ("__init__", "trainer") and not upper_folder(p)]
+SOURCES = [p for p in FILES if part_of(p) not in ("__init__", "trainer", *ON_THE_TRAINER) and not upper_folder(p)]
 WITHOUT_EXTRAS = [*SOURCES, *(p for p in FILES if upper_folder(p) == "commands")]
+WITHOUT_EXTRAS += [extension.folder / extension.commands for extension in INSTALLED]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
@@ -186,7 +189,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"loop"},
     {
         "planning",
-        "sweep",
         *(f"settings.{name}" for name in ("layout", "gossip", "search", "fitting", "resolve")),
     },
     {
@@ -256,7 +258,8 @@ def test_no_later_function_writes_to_the_config_that_it_is_given():
     for module, path in PATHS.items():
         # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
         if re.match(
-            r"crossover_jax\.(islands\.)?trainer\.(?!settings\.|configs|huggingface|checkpoints\.stored_run)", module
+            r"crossover_jax\.(sweeps|(islands\.)?trainer)\.(?!settings\.|configs|huggingface|checkpoints\.stored_run)",
+            module,
         ):
             for function in path.read_text().split("def ")[1:]:
                 if match := write.search(function):
@@ -280,21 +283,30 @@ def test_no_module_imports_itself_by_way_of_others():
 
 # The core and its extensions
 
-CORE = [path for path in FILES if not path.is_relative_to(ISLANDS)]
+FOLDERS = [extension.folder.name for extension in EXTENSIONS]
+NAMES = {"islands": "island", "sweeps": "sweep"}  # by which a file would speak of an extension
+STILL_NAMED_IN = {  # besides the table and the migrations
+    "islands": set(),
+    "sweeps": {"trainer/configs/refusals.py", "trainer/configs/section.py"},  # a cell has the flags of other arms
+}
 
 
-def test_the_core_imports_no_extension_not_even_lazily():
-    """`imports` reads whole files. An import by a string would have to name the islands, which the next test finds."""
-    for path in CORE:
-        assert not [name for name in imports(path) if name.startswith("crossover_jax.islands")], path
+def test_only_an_extension_imports_itself_even_lazily():
+    """`imports` reads whole files. An import by a string would have to spell the extension's package."""
+    for path in FILES:
+        for folder in set(FOLDERS) - {part_of(path)}:
+            assert not [name for name in imports(path) if name.split(".")[:2] == ["crossover_jax", folder]], path
+            assert path == TABLE or f"crossover_jax.{folder}" not in path.read_text(), path
         relative = [node for node in ast.walk(ast.parse(path.read_text())) if getattr(node, "level", 0)]
         assert not relative, f"{path} has a relative import, which these tests cannot follow"
 
 
-def test_no_file_of_the_core_names_islands_but_the_table_and_the_migrations():
+@pytest.mark.parametrize("folder", FOLDERS)
+def test_no_further_file_of_the_core_names_an_extension(folder):
     files = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    core = [path for path in files if part_of(path) not in ("islands", "migrations")]
-    assert [path for path in core if b"island" in path.name.encode() + path.read_bytes().lower()] == [TABLE]
+    core = [path for path in files if part_of(path) not in (*FOLDERS, "migrations") and path != TABLE]
+    naming = [path for path in core if re.search(NAMES[folder], f"{path.name} {path.read_text()}", re.IGNORECASE)]
+    assert {path.relative_to(PACKAGE).as_posix() for path in naming} == STILL_NAMED_IN[folder]
 
 
 def test_the_islands_library_and_upper_folders_import_only_what_they_may():
@@ -310,9 +322,11 @@ def test_the_islands_library_and_upper_folders_import_only_what_they_may():
 
 def test_the_table_s_entry_points_exist_and_its_declarations_import_only_the_core():
     for extension in INSTALLED:
-        entries = extension.read(extension.commands).ENTRIES
+        entries = extension.read(extension.commands).entries({command.name: command for command in COMMANDS})
         for name in (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries)):
             module, _, function = name.partition(":")
             assert re.search(rf"^(def {function}\(|{function} = )", PATHS[module].read_text(), re.MULTILINE), name
-        for path in (extension.commands, extension.keys):
-            assert not [name for name in imports(extension.folder / path) if "islands" in name.split(".")], path
+        for path in filter(None, (extension.commands, extension.keys)):
+            assert not [
+                name for name in imports(extension.folder / path) if extension.folder.name in name.split(".")
+            ], path

@@ -27,6 +27,8 @@ from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
 from crossover_jax.costs import extra_steps
+from crossover_jax.sweeps.arms import make_plan
+from crossover_jax.sweeps.grid import read_grid
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.keys import SHORT
 from crossover_jax.trainer.files import csv_rows
@@ -34,8 +36,6 @@ from crossover_jax.trainer.reporting.intervals import paired
 from crossover_jax.trainer.settings import files as config_formats
 from crossover_jax.trainer.settings.checks import flat_settings
 from crossover_jax.trainer.settings.loading import SHIPPED
-from crossover_jax.trainer.sweep.arms import make_plan
-from crossover_jax.trainer.sweep.grid import read_grid
 from experiments import links
 from experiments.finetuning import report
 from experiments.paper import speed

@@ -52,7 +52,7 @@ def assign_tiers(item):
     part = "library"
     if "island" in path or "sites" in path or "faults/" in path:
         part = "islands"
-    elif "trainer/" in path or path.startswith("tests/experiments/"):
+    elif any(folder in path for folder in ("trainer/", "sweeps/", "tests/experiments/")):
         part = "trainer"
     if item.get_closest_marker("slow"):
         return {part}

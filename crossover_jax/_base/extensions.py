@@ -18,13 +18,13 @@ class Extension(NamedTuple):
     """The entry points of one extension. Paths are relative to its folder."""
 
     folder: pathlib.Path
-    commands: str  # a file with `ENTRIES`, which add commands, or replace the core's of the same name
-    keys: str  # a file with `extend`, which takes the declarations of the config's keys and returns them with its own
-    key_names: Sequence[str]  # of these own keys, which every stored run has
-    functions: Mapping[str, str]  # what it adds to `crossover_jax.trainer`, or replaces there
-    checks: Mapping[str, str]  # for `doctor`, by title; each takes this process's devices
-    launch_files: str  # a folder, for `launch-files`
-    results: Sequence[str]  # names by which a folder is known to hold its results
+    commands: str  # a file with `entries`, which takes the commands so far, and returns new ones and replacements
+    keys: str | None = None  # a file with `extend`, which takes the config's keys and returns them with its own
+    key_names: Sequence[str] = ()  # of these own keys, which every stored run has
+    functions: Mapping[str, str] = {}  # what it adds to `crossover_jax.trainer`, or replaces there
+    checks: Mapping[str, str] = {}  # for `doctor`, by title; each takes this process's devices
+    launch_files: str | None = None  # a folder, for `launch-files`
+    results: Sequence[str] = ()  # names by which a folder is known to hold its results
 
     def read(self, path: str) -> ModuleType:
         """Run one of its files of declarations, which may import only the core."""
@@ -50,6 +50,7 @@ EXTENSIONS = (
         launch_files="launch/templates",
         results=("roster",),
     ),
+    Extension(PACKAGE / "sweeps", commands="declarations.py", results=("sweep.json",)),
 )
 INSTALLED = tuple(each for each in EXTENSIONS if (each.folder / each.commands).is_file())
 MISSING_KEYS = tuple(name for each in EXTENSIONS if each not in INSTALLED for name in each.key_names)

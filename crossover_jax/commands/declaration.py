@@ -43,6 +43,7 @@ class Entry(NamedTuple):
     command: Command
     main: str  # "MODULE:FUNCTION", which takes the command's words and returns the exit code or None
     needs_trainer: Callable[[Sequence[str]], bool] = lambda words: True  # whether these words need the extra `trainer`
+    takes: Callable[[Sequence[str]], bool] = lambda words: True  # other words go to the command that it replaces
 
 
 def switch(name: str, help: str, *, default: bool | None = False, is_rare: bool = False) -> Flag:

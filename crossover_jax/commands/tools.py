@@ -138,16 +138,13 @@ GENERATE = Command(
 
 REPORT = Command(
     "report",
-    "write one HTML page about one or several runs, or about a sweep",
+    "write one HTML page about one or several runs",
     """Write one self-contained HTML page about runs: results, curves, which workers exchange, and settings. A run in
     progress is shown up to its latest row.
 
-    Of a sweep it shows means over seeds and paired differences, also while cells are missing. Beside the page it writes
-    the table as CSV and the curves as CSV and PDF.
-
     With --out, .pdf, .svg or .png gives only the figure, and .csv or .tex only the table.""",
     (
-        Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs; or a sweep's folder", path, nargs="+"),
+        Flag("workdirs", "WORKDIR", "folder or gs:// URL of runs", path, nargs="+"),
         Flag("--out", "FILE", "a file or gs:// URL, in the format of its suffix (default: WORKDIR/report.html)", path),
     ),
     ("runs/first", "runs/crossover runs/allreduce --out=~/both.html"),

@@ -19,8 +19,6 @@ MAX_LAYERS = 1024  # Llama 3.1 405B has 126
 MAX_WIDTH = 2**22  # of any axis of a weight; Gemma 3 has a vocabulary of 2**18
 MAX_CONFIG_BYTES = 2**22
 MAX_CONFIG_VALUES = 2**18  # with YAML's aliases written out
-MAX_ARMS = 1000  # of a sweep
-MAX_CELLS = 10_000
 
 
 class OverBudget(ValueError):

@@ -5,9 +5,9 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from crossover_jax.sweeps.grid import LEARNING_RATE, Grid, parse_settings, read_grid
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.csv_rows import Row
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, parse_settings, read_grid
 
 FOLDER = pathlib.Path(__file__).parent
 ROOT = FOLDER.parents[1]

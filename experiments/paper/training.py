@@ -5,14 +5,14 @@ import pathlib
 import shlex
 from collections.abc import Iterator
 
+from crossover_jax.sweeps.arms import make_plan
+from crossover_jax.sweeps.folders import assign_folders
+from crossover_jax.sweeps.grid import LEARNING_RATE, Grid, parse_settings
+from crossover_jax.sweeps.plan import Sweep
+from crossover_jax.sweeps.results import collect_results, notes
+from crossover_jax.sweeps.runner import train_cells
+from crossover_jax.sweeps.slots import slots_of_machine
 from crossover_jax.trainer.files.csv_rows import Row
-from crossover_jax.trainer.sweep.arms import make_plan
-from crossover_jax.trainer.sweep.folders import assign_folders
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, parse_settings
-from crossover_jax.trainer.sweep.plan import Sweep
-from crossover_jax.trainer.sweep.results import collect_results, notes
-from crossover_jax.trainer.sweep.runner import train_cells
-from crossover_jax.trainer.sweep.slots import slots_of_machine
 from experiments.paper.studies import FINAL, ROOT, STUDIES, TUNING
 
 

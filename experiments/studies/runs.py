@@ -4,9 +4,9 @@ import contextlib
 import pathlib
 from collections.abc import Callable, Iterator, Sequence
 
-from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.runner import train_cells
-from crossover_jax.trainer.sweep.slots import Slot
+from crossover_jax.sweeps.cells import Cell
+from crossover_jax.sweeps.runner import train_cells
+from crossover_jax.sweeps.slots import Slot
 from experiments.studies.study import Row, Run, Study, missing_runs
 
 SCORES = {  # a column, its key in a run's metrics, and its factor

@@ -10,16 +10,16 @@ import sys
 import pytest
 from scipy import stats
 
+from crossover_jax.sweeps import runner, slots
+from crossover_jax.sweeps.arms import load_settings
+from crossover_jax.sweeps.grid import read_grid
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.sweep import runner, slots
-from crossover_jax.trainer.sweep.arms import load_settings
-from crossover_jax.trainer.sweep.grid import read_grid
 from experiments.paper import claims, plots, studies
 from experiments.paper.__main__ import main
 from experiments.paper.studies import FINAL, RESULTS, ROOT, STUDIES, TUNING, grid_of, select
+from tests.sweeps import stand_in_train
 from tests.trainer.helpers import read_rows
-from tests.trainer.sweep import stand_in_train
 
 STORED = RESULTS / "paper_fashion_mnist.csv"
 

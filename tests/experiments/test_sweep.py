@@ -4,10 +4,10 @@ import resource
 
 import pytest
 
+from crossover_jax.sweeps import runner
 from crossover_jax.trainer import data, train
 from crossover_jax.trainer.configs import fashion_mnist, lm
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.sweep import runner
 from experiments import sweep
 from experiments.studies import study as study_module
 from experiments.studies.study import (
@@ -22,9 +22,9 @@ from experiments.studies.study import (
     run_config,
     tuning_scores,
 )
+from tests.sweeps import stand_in_train
+from tests.sweeps.test_sweeps import TASK
 from tests.trainer.helpers import override_config
-from tests.trainer.sweep import stand_in_train
-from tests.trainer.sweep.test_sweeps import TASK
 
 STEPS = 6
 STUDY = """

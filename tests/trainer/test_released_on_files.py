@@ -21,7 +21,6 @@ from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.core.algorithms import has_default_gossip
 from crossover_jax.trainer.core.program import build_program
-from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
 from tests.cases import slow_except, where_installed
 from tests.released import make, sources
@@ -381,14 +380,3 @@ def test_it_reports_its_optimizer_and_last_loss(name, record):
     page = report_page.page([report_page.read_run(RUN, name)])
     assert record.config["optimizer"] in page
     assert f"{read_rows(RUN)[-1]['eval/mean/loss']:.4f}" in page
-
-
-@pytest.mark.usefixtures("unpacked")
-@pytest.mark.parametrize("name", make.SWEEPS)
-def test_a_sweep_reports_the_curves_that_it_did(name):
-    curves = pathlib.Path("sweep/report-curves.csv")
-    expected = csv_rows.read(curves)
-    curves.unlink()
-    assert main(["report", "sweep"]) == 0
-    assert len(expected) >= 4  # two arms, two seeds
-    assert [{key: row[key] for key in expected[0]} for row in csv_rows.read(curves)] == expected

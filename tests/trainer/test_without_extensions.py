@@ -7,6 +7,8 @@ import shutil
 import subprocess
 import sys
 
+from crossover_jax._base.extensions import EXTENSIONS
+
 ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "crossover_jax"
 TINY_RUN = ("--task=line.py:make_task", "--steps=2", "--num_workers=1")
@@ -19,16 +21,17 @@ def test_a_run_of_train_imports_no_islands(tmp_path):
     assert not [name for name in output.split() if "islands" in name]
 
 
-def test_train_preflight_and_export_work_without_the_islands_folder(tmp_path):
+def test_train_preflight_and_export_work_without_the_extensions_folders(tmp_path):
     core = tmp_path / "core"
-    shutil.copytree(PACKAGE, core / "crossover_jax", ignore=shutil.ignore_patterns("islands"))
+    shutil.copytree(PACKAGE, core / "crossover_jax", ignore=leave_out_extensions)
     program = """
 import importlib.util, shlex, sys
 # An editable install would find the missing folder in the clone.
 sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr(finder)]
 from crossover_jax.__main__ import COMMANDS, main
-assert importlib.util.find_spec("crossover_jax.islands") is None
-assert "island" not in repr(list(COMMANDS))
+from crossover_jax._base.extensions import EXTENSIONS
+assert not any(importlib.util.find_spec(f"crossover_jax.{each.folder.name}") for each in EXTENSIONS)
+assert not any(word in repr(list(COMMANDS)) for word in ("island", "sweep"))
 for line in sys.argv[1:]:
     assert main(shlex.split(line)) == 0
 """
@@ -37,6 +40,10 @@ for line in sys.argv[1:]:
     output = run_python(core, tmp_path, "-c", program, *lines, "eval run", "launch-files files")
     assert "compiles: " in output
     assert (tmp_path / "model" / "README.md").exists()
+
+
+def leave_out_extensions(folder, names):
+    return [each.folder.name for each in EXTENSIONS if each.folder.parent.samefile(folder)]
 
 
 def run_python(root, folder, *words):

@@ -3,7 +3,7 @@
 Every start of `crossover-jax` reads this file by itself, so it imports nothing of the islands.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from crossover_jax.commands import tools, training
 from crossover_jax.commands.declaration import Command, Entry, Flag, path, switch
@@ -146,7 +146,7 @@ EXPORT = tools.EXPORT._replace(
 )
 REPORT = tools.REPORT._replace(
     flags=(
-        tools.REPORT.flags[0]._replace(help="folder or gs:// URL of runs or islands; or a sweep's folder"),
+        tools.REPORT.flags[0]._replace(help="folder or gs:// URL of runs or islands"),
         *tools.REPORT.flags[1:],
     )
 )
@@ -179,13 +179,16 @@ def has_command(words: Sequence[str]) -> bool:
     return bool(trailing) and not trailing[0].startswith("-")
 
 
-ENTRIES = (
-    Entry(ISLAND, "crossover_jax.islands.trainer.command:main"),
-    Entry(ISLANDS, "crossover_jax.islands.commands.observe:view_main", lambda words: False),
-    Entry(ISLAND_KEYS, "crossover_jax.islands.commands.observe:keys_main", lambda words: False),
-    Entry(LAUNCH, "crossover_jax.islands.launch.command:main", lambda words: not has_command(words)),
-    Entry(PREFLIGHT, "crossover_jax.islands.trainer.preflight:main"),
-    Entry(EXPORT, "crossover_jax.islands.trainer.export:main"),
-    Entry(tools.EVAL, "crossover_jax.islands.trainer.evaluation:main"),
-    Entry(REPORT, "crossover_jax.islands.trainer.report:main"),
-)
+def entries(commands: Mapping[str, Command]) -> Sequence[Entry]:
+    """Return the commands of islands, and those of the core that take islands too."""
+    del commands
+    return (
+        Entry(ISLAND, "crossover_jax.islands.trainer.command:main"),
+        Entry(ISLANDS, "crossover_jax.islands.commands.observe:view_main", lambda words: False),
+        Entry(ISLAND_KEYS, "crossover_jax.islands.commands.observe:keys_main", lambda words: False),
+        Entry(LAUNCH, "crossover_jax.islands.launch.command:main", lambda words: not has_command(words)),
+        Entry(PREFLIGHT, "crossover_jax.islands.trainer.preflight:main"),
+        Entry(EXPORT, "crossover_jax.islands.trainer.export:main"),
+        Entry(tools.EVAL, "crossover_jax.islands.trainer.evaluation:main"),
+        Entry(REPORT, "crossover_jax.islands.trainer.report:main"),
+    )

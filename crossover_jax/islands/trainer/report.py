@@ -11,7 +11,6 @@ from functools import partial
 
 from crossover_jax.commands.parser import print_answer
 from crossover_jax.islands.commands.declarations import REPORT
-from crossover_jax.trainer.cli import report
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.workdir import Row, all_rows
 from crossover_jax.trainer.reporting import formats, report_page
@@ -133,5 +132,4 @@ def render_link_errors(runs: Sequence[Run]) -> str:
 
 def main(words: Sequence[str]) -> int:
     """Run `crossover-jax report`, and return its exit code."""
-    report_runs = partial(report_page.run, read=read_run, render=render_files)
-    return print_answer(partial(report.run, report_runs=report_runs), REPORT, words)
+    return print_answer(partial(report_page.run, read=read_run, render=render_files), REPORT, words)

@@ -34,11 +34,10 @@ from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.flags import load_flags
 from crossover_jax.trainer.settings.loading import LoadedConfig, Overrides, mark_stored_code
 from crossover_jax.trainer.settings.origins import list_given_values
-from crossover_jax.trainer.sweep.plan import PLAN
 
 SUBJECT_KEYS = ("task", "model.name", "dataset.name")
-# A folder with one of these holds a run, an export, a sweep, or the results of an extension.
-RESULTS = (METRICS, CONFIG, PLAN, *(name for extension in INSTALLED for name in extension.results))
+# A folder with one of these holds a run, an export, or the results of an extension.
+RESULTS = (METRICS, CONFIG, *(name for extension in INSTALLED for name in extension.results))
 
 
 class StoredCommand(NamedTuple):

@@ -5,7 +5,7 @@ import os
 import pathlib
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
@@ -18,7 +18,7 @@ from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.cli.parsing import join_processes, read_command_line
 from crossover_jax.trainer.cli.stored_command import receive_command, require_visible_run
-from crossover_jax.trainer.configs.config import basis, freeze, set_basis
+from crossover_jax.trainer.configs.config import basis, freeze
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.files.trust import require_trusted_code
@@ -28,7 +28,6 @@ from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.closing import show_next_commands
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import check_values
-from crossover_jax.trainer.sweep.watch import is_cell, watching_inputs
 from crossover_jax.trainer.train import train
 
 
@@ -52,8 +51,13 @@ def _workdir_path(name: str, day: int, second: int, number: int) -> pathlib.Path
     return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"
 
 
-def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
-    """Run `crossover-jax train`."""
+def main(
+    words: Sequence[str],
+    *,
+    on_step: StepHook | None = None,
+    around: Callable[..., contextlib.AbstractContextManager] = lambda workdir, config: contextlib.nullcontext(),
+) -> None:
+    """Run `crossover-jax train`. `around(workdir, config)` is a context for the training."""
     args, config, config_name = read_command_line(training.TRAIN, words)
     request = freeze(config)
     can_resume = request.checkpoint.every is not None  # launchers must not restart a run without checkpoints
@@ -93,9 +97,8 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
         if workdir is None:
             workdir = new_workdir(config_name)
             new_folders.insert(0, workdir)
-        set_basis(config, is_sweep_cell=is_cell(workdir))
         try:
-            with removed_if_refused(new_folders), watching_inputs(workdir, config):
+            with removed_if_refused(new_folders), around(workdir, config):
                 train(
                     config,
                     workdir,

@@ -449,7 +449,7 @@ class Plan(Section):
     )
     log_every: int = key(20, "steps between logged metrics, and between checks for NaN", COUNT, scope="site")
     eval_every: float = _open(1.0, "epochs; less if `early_stopping` could not act otherwise", POSITIVE)
-    min_evaluations: int | None = key(None, "lower `eval_every` until the run has so many, as sweeps do", COUNT)
+    min_evaluations: int | None = key(None, "lower `eval_every` until the run has so many", COUNT)
     eval_workers: bool = _free(
         True,
         "also score each worker's own model, which costs `num_workers` times as much",
@@ -557,7 +557,8 @@ def _declare_keys() -> dict[str, Key]:
     """Return the keys of `Plan`, and those of the extensions. A plan has the latter as items, not as attributes."""
     keys = {declared.name: declared for declared in list_keys(Plan)}
     for extension in INSTALLED:
-        keys = extension.read(extension.keys).extend(keys)
+        if extension.keys:
+            keys = extension.read(extension.keys).extend(keys)
     return keys
 
 

@@ -11,7 +11,7 @@ TEMPLATES = pathlib.Path(__file__).parent / "templates"
 
 def available() -> dict[str, pathlib.Path]:
     """Return all shipped launch files, by their names."""
-    folders = [TEMPLATES, *(each.folder / each.launch_files for each in INSTALLED)]
+    folders = [TEMPLATES, *(each.folder / each.launch_files for each in INSTALLED if each.launch_files)]
     return dict(sorted((path.name, path) for folder in folders for path in folder.iterdir() if path.is_file()))
 
 

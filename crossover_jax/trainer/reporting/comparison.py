@@ -1,4 +1,4 @@
-"""Draws the figure that compares runs or a sweep's arms, for HTML, PDF and image output alike.
+"""Draws the figure that compares runs or arms, for HTML, PDF and image output alike.
 
 An arm is one combination of settings, trained with several seeds. Each metric has a row of three panels: its curve
 against steps, its curve against bytes sent, and its final value. `unit` is the key of the quantity on the x axis.

@@ -1,8 +1,6 @@
 """Small files that stand for much are read, or refused by the name of a limit, in little memory and time."""
 
 import itertools
-import pathlib
-import re
 import struct
 import sys
 import zipfile
@@ -14,7 +12,6 @@ import pyarrow.parquet
 import pytest
 from PIL import Image
 
-from crossover_jax.trainer import limits
 from crossover_jax.trainer.data.documents import formats, sheet_sizes
 from crossover_jax.trainer.data.images import decoding, detection
 from crossover_jax.trainer.models.language import architecture
@@ -25,14 +22,6 @@ from tests.trainer.documents.reading import jsonl, write_data_file
 from tests.trainer.images import photos
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux caps a process's memory")
-
-
-def test_the_table_in_the_docs_has_every_limit():
-    page = (pathlib.Path(__file__).parents[3] / "docs/limits.md").read_text()
-    stated = {
-        name: int(value.replace(",", "")) for value, name in re.findall(r"\| ([\d,]+)[^|]*\| `(MAX_\w+)` \|", page)
-    }
-    assert stated == {name: value for name, value in vars(limits).items() if name.startswith("MAX_")}
 
 
 def workbook(path, *stray):

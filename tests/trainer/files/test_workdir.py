@@ -14,7 +14,6 @@ from etils import epath
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, export, train
 from crossover_jax.trainer.files import paths, storage
-from experiments import figures, sweep
 from tests.trainer.helpers import make_train_arguments, read_rows, read_scalars, small_config
 from tests.trainer.run import small
 from tests.trainer.test_evaluation import run_eval
@@ -39,20 +38,12 @@ def test_a_workdir_that_orbax_cannot_write_is_refused_at_once(url, config, tmp_p
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_no_command_writes_to_a_url(url, tmp_path, monkeypatch, capsys):
+def test_no_command_writes_to_a_url(url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sweep, "load_study", lambda path: pytest.fail("begun"))
     with pytest.raises(SystemExit, match="error: `WORKDIR` must be a path of this machine"):
         export.main([url, "out"])
     with pytest.raises(SystemExit, match="error: `OUT` must be a path of this machine"):
         export.main(["run", url])
-    for main, argument, argv in (
-        (sweep.main, "--out", ["study.py", f"--out={url}"]),
-        (figures.main, "--out", [f"--out={url}"]),
-        (figures.main, "--results", [f"--results={url}", "--out=here"]),
-    ):
-        assert main(argv) == 1
-        assert f"error: `{argument}` must be a path of this machine, got {url}" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
 
 

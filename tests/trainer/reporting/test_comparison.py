@@ -15,7 +15,6 @@ from crossover_jax.__main__ import main
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.reporting import comparison, report_page
 from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS, COLOURS
-from crossover_jax.trainer.sweep.plan import read_sweep
 
 STEPS = np.arange(1, 21)
 
@@ -82,42 +81,23 @@ def write_run(folder, accuracy):
     (folder / "status.json").write_text(json.dumps({"outcome": "finished", "best": "accuracy"}))
 
 
-@pytest.fixture(scope="module")
-def sweep(tmp_path_factory):
-    workdir = tmp_path_factory.mktemp("sweep")
-    assert main(["sweep", "--grid=algorithm=sgp,d_psgd", "--seeds=1", "--commands", f"--workdir={workdir}"]) == 0
-    for cell, accuracy in zip(read_sweep(workdir).missing_cells(), (0.9, 0.875), strict=True):
-        write_run(cell.workdir, accuracy)
-    return workdir
-
-
-@pytest.mark.parametrize("is_sweep", [True, False])
-def test_the_suffix_chooses_the_format(is_sweep, sweep, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    folders = [str(sweep)] if is_sweep else sorted(map(str, sweep.glob("*/seed0")))
+def report_in_every_format(folders, capsys):
+    """Write into the current folder, which must be empty, and return the rows of the CSV."""
     names = ["a.csv", "a.pdf", "a.png", "a.svg", "a.tex"]
     assert [main(["report", *folders, f"--out={name}"]) for name in [*names, "a.docx"]] == [0] * 5 + [2]
     assert "must end with one of .html, .pdf" in capsys.readouterr().err
-    assert sorted(path.name for path in tmp_path.iterdir()) == names
+    assert sorted(path.name for path in pathlib.Path().iterdir()) == names
     assert pathlib.Path("a.pdf").read_bytes().startswith(b"%PDF")
     assert matplotlib.image.imread("a.png").shape[1] == 7 * 300
     assert ET.parse("a.svg").getroot().tag.endswith("svg")
     with open("a.csv") as file:
-        rows = list(csv.reader(file))
-    if is_sweep:
-        assert [row[rows[0].index("accuracy")] for row in rows[1:]] == ["0.9", "0.875"]
-        assert r"d\_psgd & 1 & 87.50 & $-$2.50 & sgp & 2 \\" in pathlib.Path("a.tex").read_text()
-    else:
-        assert ["accuracy, averaged model", "0.8750", "0.9000"] in rows
-        assert r"accuracy, averaged model & 0.8750 & 0.9000 \\" in pathlib.Path("a.tex").read_text()
+        return list(csv.reader(file))
 
 
-def test_the_page_shows_the_figure_of_its_pdf(sweep, tmp_path, monkeypatch):
-    in_pdf, on_page = [], []
-    as_html = comparison.as_html
-    monkeypatch.setattr(comparison, "as_pdf", lambda figures: in_pdf.extend(figures) or b"")
-    monkeypatch.setattr(comparison, "as_html", lambda figure, name: on_page.append(figure) or as_html(figure, name))
-    assert main(["report", str(sweep), f"--out={tmp_path / 'a.html'}"]) == 0
-    assert in_pdf == on_page[:1]
-    assert "MB sent by a worker</text>" in (tmp_path / "a.html").read_text()
-    assert (tmp_path / "a.pdf").exists()
+def test_the_suffix_chooses_the_format(tmp_path, tmp_path_factory, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path_factory.mktemp("reports"))
+    runs = [tmp_path / name / "seed0" for name in ("d_psgd", "sgp")]
+    for run, accuracy in zip(runs, (0.875, 0.9), strict=True):
+        write_run(run, accuracy)
+    assert ["accuracy, averaged model", "0.8750", "0.9000"] in report_in_every_format(list(map(str, runs)), capsys)
+    assert r"accuracy, averaged model & 0.8750 & 0.9000 \\" in pathlib.Path("a.tex").read_text()

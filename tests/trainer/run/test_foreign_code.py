@@ -1,4 +1,4 @@
-"""No file of a stranger's folder, run, sweep or data set runs unless it is named or trusted. Ours leave a marker."""
+"""No file of a stranger's folder, run or data set runs unless it is named or trusted. Ours leave a marker."""
 
 import io
 import json
@@ -15,19 +15,16 @@ import pytest
 from PIL import Image
 
 from crossover_jax import trainer
+from crossover_jax.sweeps import slots
 from crossover_jax.topology import files
 from crossover_jax.trainer import evaluation, user_code
-from crossover_jax.trainer.cli import sweep, train
+from crossover_jax.trainer.cli import train
 from crossover_jax.trainer.data import augment, builders, datasets, images, named
 from crossover_jax.trainer.data.documents import parallel
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.preflight import preflight
 from crossover_jax.trainer.processes.join import require_whole_tpu_slice
-from crossover_jax.trainer.sweep import runner, slots
-from crossover_jax.trainer.sweep.arms import make_plan
-from crossover_jax.trainer.sweep.fork_server import Program
-from crossover_jax.trainer.sweep.grid import Grid
 from tests.trainer.images.test_prepared import prepare
 from tests.trainer.run import small
 
@@ -174,52 +171,6 @@ def test_no_child_process_imports_from_a_project_or_the_current_folder(plant, mo
         subprocess.run([command[0], *flags, "-c", program], env=options.get("env"), check=True)
 
 
-def store_sweep(*flags):
-    assert sweep.main([*flags, "--num_workers=1", "--seeds=1", "--workdir=sweep", "--commands"]) == 0
-    return pathlib.Path("sweep/sweep.json")
-
-
-def test_a_sweep_s_config_is_the_file_that_was_checked_or_a_preset(plant, capsys):
-    plan = store_sweep("--config=fashion_mnist")
-    plant("fashion_mnist", "theirs")
-    assert sweep.main(["--workdir=sweep", "--commands"]) == 0
-    write_known("theirs.py")
-    plan.write_text(plan.read_text().replace("--config=fashion_mnist", "--config=theirs"))
-    assert sweep.main(["--workdir=sweep", "--commands"]) == 2
-    assert "--trust_code" in capsys.readouterr().err
-
-
-def test_no_spelling_hides_the_code_of_a_sweep_s_tuning_runs(plant, capsys):
-    plan = store_sweep("--config=fashion_mnist", "--tune=0.1,0.2")
-    content = json.loads(plan.read_text())
-    content["arms"][0]["flags"] = ["--algorithm=sgp", "--config.algorithm=sgp"]
-    content["arms"][0]["validation_flags"] = ["--algorithm=theirs.py"]
-    plan.write_text(json.dumps(content))
-    plant("theirs.py")
-    capsys.readouterr()
-    assert sweep.main(["--workdir=sweep", "--commands"]) == 2
-    assert "theirs.py" not in capsys.readouterr().out
-
-
-CELL = """
-import sys
-sys.path.append(".")  # as loading the task does
-import task, optional
-"""
-
-
-def test_the_cells_of_a_stored_sweep_import_only_known_files(plant, tmp_path, monkeypatch):
-    write_known("task.py", "make_task = None")
-    store_sweep("--task=task.py")
-    plant("optional.py")
-    (tmp_path / "cell.py").write_text(CELL)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(runner, "TRAIN", Program("cell"))
-    monkeypatch.setattr(slots, "_find_devices", lambda: ("cpu", 1))
-    assert sweep.main(["--workdir=sweep"]) == 1
-    assert "optional.py as it is now" in next(pathlib.Path("sweep").glob("*/*.log")).read_text()
-
-
 def test_a_data_set_names_no_module(plant, tmp_path):
     folder = prepare(tmp_path, {"train": 3})
     for file in folder.glob("*.json"):
@@ -274,7 +225,7 @@ def load_foreign_config(key, plant):
 
 
 @pytest.mark.parametrize("key", ["algorithm", "optimizer"])
-@pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight", "sweep"])
+@pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight"])
 def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
     config = load_foreign_config(key, plant)
     starts = {
@@ -282,7 +233,6 @@ def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
         "dry run": lambda: describe_settings(config),
         "inspect": lambda: trainer.inspect_data(config),
         "preflight": lambda: preflight(config, jax.devices()[:2]),
-        "sweep": lambda: make_plan(Grid(base="run/config.json")),
     }
     with pytest.raises(ValueError, match="--trust_code"):
         starts[entry]()

@@ -11,7 +11,7 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer import evaluation, export, generate, processes
-from crossover_jax.trainer.cli import sweep, train
+from crossover_jax.trainer.cli import train
 from crossover_jax.trainer.reporting import curves
 from tests.released.make import by_plain_orbax
 from tests.trainer.run import small
@@ -75,7 +75,6 @@ def test_a_task_is_imported_only_if_it_is_named_trusted_or_trained_with(tmp_path
     for words in ("--workdir=model", "--workdir=model --dry_run", "--config=model/config.json --workdir=new"):
         with pytest.raises(SystemExit, match=refusal):
             train.main(words.split())
-    assert sweep.main(["--config=model/config.json", "--commands"]) == 2
     assert "RUNS" not in "".join(capsys.readouterr())
     export.export("model", "with", trust_code=True)
     np.testing.assert_equal(*(by_plain_orbax(tmp_path / name / "model") for name in ("with", "without")))
@@ -124,24 +123,6 @@ def test_a_known_task_brings_no_unknown_module_along(tmp_path, monkeypatch):
     evaluation.main([str(folder / "run"), "--task=task.py"])
     assert not marker.exists()
     assert sys.meta_path == finders
-
-
-@pytest.mark.parametrize("flag", ["--task=task.py", "--config=config.py", "--config=over.yaml"])
-def test_the_folder_of_a_sweep_brings_no_code_along(flag, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    pathlib.Path("task.py").write_text(TASK)
-    config = "from crossover_jax import trainer\nget_config = lambda: trainer.load_config(task='task.py')\n"
-    pathlib.Path("config.py").write_text("print('CONFIG RUNS')\n" + config)
-    pathlib.Path("over.yaml").write_text("base: config.py")
-    again = ["--workdir=sweep", "--commands"]
-    assert sweep.main([flag, "--grid=lr=0.1,0.2", "--num_workers=1", *again]) == sweep.main(again) == 0
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "receiver"))
-    capsys.readouterr()
-    assert sweep.main(again) == 2
-    said = "".join(capsys.readouterr())
-    assert "--trust_code" in said
-    assert "RUNS" not in said
-    assert sweep.main([*again, "--trust_code"]) == 0
 
 
 def test_an_edited_config_of_a_run_is_still_stored_code(tmp_path, monkeypatch):

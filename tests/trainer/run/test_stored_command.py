@@ -225,7 +225,7 @@ def test_flags_complete_a_run_without_checkpoints_unless_they_name_another_model
     assert settings_of(f"--workdir=mistaken {FLAGS}")["micro_batches"] != 3
 
 
-@pytest.mark.parametrize("file", ["old/metrics.jsonl", "export/config.json", "sweep/sweep.json", "run/checkpoints/x"])
+@pytest.mark.parametrize("file", ["old/metrics.jsonl", "export/config.json", "run/checkpoints/x"])
 def test_the_workdir_alone_starts_no_model_among_other_results(file):
     pathlib.Path(file).parent.mkdir(exist_ok=True)
     pathlib.Path(file).touch()

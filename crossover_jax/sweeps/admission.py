@@ -12,6 +12,7 @@ import warnings
 import jax
 import optax
 
+from crossover_jax.sweeps.inputs import data_paths
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import derive, is_given
 from crossover_jax.trainer.configs.keys import Plan
@@ -23,7 +24,6 @@ from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.link import parse_link
 from crossover_jax.trainer.settings.optimizer import with_optimizer
 from crossover_jax.trainer.settings.sizes import fill_sizes
-from crossover_jax.trainer.sweep.inputs import data_paths
 
 # These layers are large enough for every algorithm, so a failure to build one must be due to the config.
 MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(8)}

@@ -8,8 +8,8 @@ import shutil
 import pytest
 
 from crossover_jax.__main__ import main
+from crossover_jax.sweeps import page
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.sweep import page
 from tests.released import make
 from tests.released.archives import unpack_archive
 

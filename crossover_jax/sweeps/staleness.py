@@ -9,6 +9,10 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from crossover_jax.sweeps.cells import Cell, Start, read_start
+from crossover_jax.sweeps.grid import parse_settings
+from crossover_jax.sweeps.inputs import InputRecord, named_inputs
+from crossover_jax.sweeps.plan import Sweep
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.configs.values import Word, typed
@@ -16,10 +20,6 @@ from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.loading import SHIPPED
-from crossover_jax.trainer.sweep.cells import Cell, Start, read_start
-from crossover_jax.trainer.sweep.grid import parse_settings
-from crossover_jax.trainer.sweep.inputs import InputRecord, named_inputs
-from crossover_jax.trainer.sweep.plan import Sweep
 from crossover_jax.trainer.user_code import CODE_KEYS
 
 UNWATCHED = "May be stale, since the files that they read were not recorded; a new --workdir trains them anew"

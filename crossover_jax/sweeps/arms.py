@@ -12,6 +12,9 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
+from crossover_jax.sweeps.admission import check_arm
+from crossover_jax.sweeps.grid import LEARNING_RATE, Grid, Settings, make_settings, parse_settings
+from crossover_jax.sweeps.plan import Arm, Plan, arm_folder_name
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.configs.config import basis, given_values, with_basis
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect
@@ -19,19 +22,17 @@ from crossover_jax.trainer.configs.keys import Plan as RunPlan
 from crossover_jax.trainer.configs.values import Word
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.files.trust import require_trusted_code
-from crossover_jax.trainer.limits import MAX_ARMS, MAX_CELLS
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
 from crossover_jax.trainer.settings.flags import GROUP_FLAGS, choose_preset, find_key, translate_flags
 from crossover_jax.trainer.settings.optimizer import without_unread
 from crossover_jax.trainer.settings.request import make_request
-from crossover_jax.trainer.sweep.admission import check_arm
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, make_settings, parse_settings
-from crossover_jax.trainer.sweep.plan import Arm, Plan, arm_folder_name
 
 NUM_SEEDS = 3
 FIRST_TUNING_SEED = 1000
 CURVE_KEY, CURVE_POINTS = "min_evaluations", 20
+MAX_ARMS = 1000
+MAX_CELLS = 10_000
 CURVE_FLAG = f"--config.{CURVE_KEY}={CURVE_POINTS}"
 NAMING_KEYS = ("algorithm", "optimizer")  # an arm's name shows only the values of these keys, without "key="
 

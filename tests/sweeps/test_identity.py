@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 
 from crossover_jax.__main__ import main
+from crossover_jax.sweeps import page, watch
 from crossover_jax.topology.names import pool_of
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.origins import origins_text
-from crossover_jax.trainer.sweep import page, watch
 from tests.trainer.settings.resolving import resolve_without_task
 
 TASK = """

@@ -18,14 +18,14 @@ import pytest
 from scipy import stats
 
 from crossover_jax.__main__ import main
+from crossover_jax.sweeps import page, runner, slots
+from crossover_jax.sweeps.plan import read_sweep
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.workdir import all_rows
-from crossover_jax.trainer.sweep import page, runner, slots
-from crossover_jax.trainer.sweep.plan import read_sweep
+from tests.sweeps import stand_in_train
 from tests.trainer.helpers import drop_timings
-from tests.trainer.sweep import stand_in_train
 
-ROOT = pathlib.Path(__file__).parents[3]
+ROOT = pathlib.Path(__file__).parents[2]
 GRID = "--grid=algorithm=allreduce,sgp"
 TASK = """
 import numpy as np

@@ -6,9 +6,9 @@ import pytest
 
 from crossover_jax.__main__ import main
 from crossover_jax.commands import training
+from crossover_jax.sweeps.plan import read_sweep
 from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.settings import loading
-from crossover_jax.trainer.sweep.plan import read_sweep
 
 FILES = {
     "a.yaml": """

@@ -9,13 +9,13 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from crossover_jax.sweeps.cells import Cell
+from crossover_jax.sweeps.plan import Arm, Sweep, read_pending
+from crossover_jax.sweeps.staleness import stale_notes
 from crossover_jax.trainer.files.workdir import FINISHED, Row
 from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, TRAFFIC_METRICS, evaluations, label, scale
 from crossover_jax.trainer.reporting.formats import as_csv
 from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
-from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.plan import Arm, Sweep, read_pending
-from crossover_jax.trainer.sweep.staleness import stale_notes
 
 
 class Result(NamedTuple):

@@ -9,8 +9,8 @@ import types
 
 import pytest
 
-from crossover_jax.trainer.sweep import fork_server, runner
-from crossover_jax.trainer.sweep.fork_server import ForkServer, Program
+from crossover_jax.sweeps import fork_server, runner
+from crossover_jax.sweeps.fork_server import ForkServer, Program
 
 PROGRAM = """
 import atexit, os, signal, sys, time

@@ -10,28 +10,27 @@ import pathlib
 import sys
 from collections.abc import Sequence
 
-from crossover_jax.commands import sweep as declaration
 from crossover_jax.commands.parser import require
+from crossover_jax.sweeps import runner
+from crossover_jax.sweeps.arms import MAX_CELLS, load_settings, make_plan, reconstruct_grid
+from crossover_jax.sweeps.cells import Cell
+from crossover_jax.sweeps.declarations import COMMAND, PLAN
+from crossover_jax.sweeps.folders import assign_folders, default_workdir
+from crossover_jax.sweeps.grid import Grid, add_flags, parse_settings, read_grid
+from crossover_jax.sweeps.inputs import InputRecord
+from crossover_jax.sweeps.page import write_report
+from crossover_jax.sweeps.plan import PENDING, Sweep, read_pending, read_sweep
+from crossover_jax.sweeps.slots import slots_of_machine
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS, require_outside_checkpoints
-from crossover_jax.trainer.limits import MAX_CELLS
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
 from crossover_jax.trainer.settings import files
 from crossover_jax.trainer.settings.loading import Overrides, find_python_file
-from crossover_jax.trainer.sweep import runner
-from crossover_jax.trainer.sweep.arms import load_settings, make_plan, reconstruct_grid
-from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.folders import assign_folders, default_workdir
-from crossover_jax.trainer.sweep.grid import Grid, add_flags, parse_settings, read_grid
-from crossover_jax.trainer.sweep.inputs import InputRecord
-from crossover_jax.trainer.sweep.page import write_report
-from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
-from crossover_jax.trainer.sweep.slots import slots_of_machine
 
 SLURM_ARRAY_TASKS = 1000
 
@@ -44,7 +43,7 @@ def main(words: Sequence[str]) -> int:
     """
     processes.take_cpu()  # the accelerators are for the cells
     try:
-        args = parse_flags(declaration.COMMAND, words)
+        args = parse_flags(COMMAND, words)
         require("jobs", args.jobs, args.jobs is None or args.jobs >= 1, "be at least 1")
         workdir = None if args.workdir is None else local_path("--workdir", args.workdir)
         if workdir is not None and (workdir / METRICS).exists():

@@ -11,15 +11,15 @@ from collections.abc import Mapping, Sequence
 from matplotlib.figure import Figure
 
 from crossover_jax._base.text_tables import as_table
+from crossover_jax.sweeps import results as numbers
+from crossover_jax.sweeps.cells import Cell
+from crossover_jax.sweeps.plan import Sweep
+from crossover_jax.sweeps.results import Result
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting import comparison, formats, report_page
 from crossover_jax.trainer.reporting.comparison import Series
 from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, TRAFFIC_METRICS, label
 from crossover_jax.trainer.reporting.intervals import interval
-from crossover_jax.trainer.sweep import results as numbers
-from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.plan import Sweep
-from crossover_jax.trainer.sweep.results import Result
 
 METHOD = (
     "Means over the finished seeds at their last step, or with early stopping their best, ± half the width of "

@@ -14,19 +14,19 @@ from typing import IO, NamedTuple
 
 from tqdm import tqdm
 
+from crossover_jax.sweeps.cells import Cell
+from crossover_jax.sweeps.fork_server import ForkServer, Program
+from crossover_jax.sweeps.slots import Slot, child_environment
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.files.storage import is_in_use
 from crossover_jax.trainer.files.workdir import DIVERGED, METRICS
 from crossover_jax.trainer.quoting import for_terminal
-from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.fork_server import ForkServer, Program
-from crossover_jax.trainer.sweep.slots import Slot, child_environment
 
 TRAIN = Program(
     "crossover_jax",
     ["train"],
     preloaded=[
-        "crossover_jax.trainer.cli.train",
+        "crossover_jax.sweeps.train",
         "crossover_jax.trainer.reporting.curves",
         "orbax.checkpoint",
         "tensorboardX",
@@ -94,7 +94,7 @@ def train_cells(
 
 
 def _with_guard(program: Program) -> Program:
-    return Program("crossover_jax.trainer.sweep.guarded", [program.module, *program.arguments], program.preloaded)
+    return Program("crossover_jax.sweeps.guarded", [program.module, *program.arguments], program.preloaded)
 
 
 class _Job:

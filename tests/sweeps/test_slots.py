@@ -2,7 +2,7 @@
 
 import pytest
 
-from crossover_jax.trainer.sweep import slots
+from crossover_jax.sweeps import slots
 
 TPU_HOST = """
 import types, jax

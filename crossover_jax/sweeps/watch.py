@@ -21,12 +21,13 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
+from crossover_jax.sweeps.inputs import INPUTS, Input, InputRecord, named_inputs, portable
+from crossover_jax.trainer.configs.config import set_basis
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.settings.checks import as_json, versions
 from crossover_jax.trainer.settings.request import make_request
-from crossover_jax.trainer.sweep.inputs import INPUTS, Input, InputRecord, named_inputs, portable
 
 EVENTS = frozenset({"open", "os.rename", "os.listdir", "os.scandir"})
 WRITING = os.O_WRONLY | os.O_CREAT
@@ -41,10 +42,11 @@ def is_cell(workdir: str | os.PathLike) -> bool:
 
 @contextlib.contextmanager
 def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[None]:
-    """Record the files that the block reads, if it trains a run of a sweep.
+    """Record the files that the block reads, if it trains a run of a sweep, and mark the config as a cell's.
 
     Raises `ValueError` for an input that has changed: at once, or when the block opens it.
     """
+    set_basis(config, is_sweep_cell=is_cell(workdir))
     if not is_cell(workdir):
         yield
         return

@@ -1,9 +1,17 @@
-"""Declares the flags and help of the command `sweep`."""
+"""Declares the command `sweep`, and what sweeps add to `train` and `report`.
 
-from crossover_jax.commands import training
-from crossover_jax.commands.declaration import Command, Flag, path, switch
+Every start of `crossover-jax` reads this file by itself, so it imports only the core.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+
+from crossover_jax.commands import tools, training
+from crossover_jax.commands.declaration import Command, Entry, Flag, path, switch
+from crossover_jax.commands.parser import parse
 from crossover_jax.commands.plain_flags import list_plain_flags
 
+PLAN = "sweep.json"
 COMMAND = Command(
     "sweep",
     "train a grid of settings with several seeds, and compare them on one page",
@@ -41,3 +49,29 @@ COMMAND = Command(
         "--task=my_task.py:make_task --grid optimizer=sgd,adamw --tune=0.001,0.01,0.1",
     ),
 )
+ABOUT_REPORT = """Of a sweep it shows means over seeds and paired differences, also while cells are missing. Beside the
+    page it writes the table as CSV and the curves as CSV and PDF."""
+
+
+def find_sweeps(workdirs: Sequence[str]) -> list[str]:
+    return [name for name in workdirs if os.path.isfile(os.path.join(name, PLAN))]
+
+
+def _names_a_sweep(words: Sequence[str]) -> bool:
+    return bool(find_sweeps(parse(tools.REPORT, words).workdirs))
+
+
+def entries(commands: Mapping[str, Command]) -> Sequence[Entry]:
+    """Return `sweep`, the `train` that watches a cell's inputs, and the `report` of a sweep's folder."""
+    report = commands["report"]
+    workdirs, *flags = report.flags
+    report = report._replace(
+        summary=f"{report.summary}, or about a sweep",
+        about=report.about.replace("\n\n", f"\n\n{ABOUT_REPORT}\n\n", 1),
+        flags=(workdirs._replace(help=f"{workdirs.help}; or a sweep's folder"), *flags),
+    )
+    return (
+        Entry(COMMAND, "crossover_jax.sweeps.command:main"),
+        Entry(training.TRAIN, "crossover_jax.sweeps.train:main"),
+        Entry(report, "crossover_jax.sweeps.report:main", takes=_names_a_sweep),
+    )

@@ -12,15 +12,15 @@ import pathlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from crossover_jax.sweeps.arms import CURVE_FLAG, CURVE_KEY, CURVE_POINTS, load_settings
+from crossover_jax.sweeps.cells import Start, read_start
+from crossover_jax.sweeps.grid import LEARNING_RATE, parse_settings
+from crossover_jax.sweeps.inputs import INPUTS, InputRecord, named_inputs
+from crossover_jax.sweeps.plan import Arm, Plan, Sweep, read_pending, read_sweep
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.workdir import STATUS
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.origins import origins_text
-from crossover_jax.trainer.sweep.arms import CURVE_FLAG, CURVE_KEY, CURVE_POINTS, load_settings
-from crossover_jax.trainer.sweep.cells import Start, read_start
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, parse_settings
-from crossover_jax.trainer.sweep.inputs import INPUTS, InputRecord, named_inputs
-from crossover_jax.trainer.sweep.plan import Arm, Plan, Sweep, read_pending, read_sweep
 
 RUNS = pathlib.Path("runs")
 

@@ -16,12 +16,12 @@ import statistics
 from typing import NamedTuple
 
 from crossover_jax.migrations.sweeps import migrate_plan
+from crossover_jax.sweeps.cells import Cell, folder_name
+from crossover_jax.sweeps.declarations import PLAN
+from crossover_jax.sweeps.grid import LEARNING_RATE
 from crossover_jax.trainer.files.workdir import Row, rewrite
 from crossover_jax.trainer.loop import goodness
-from crossover_jax.trainer.sweep.cells import Cell, folder_name
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE
 
-PLAN = "sweep.json"
 PENDING = "pending.json"
 FORMAT = 2
 
