@@ -19,7 +19,7 @@ from jaxtyping import install_import_hook
 from tests.cases import thin_out_products
 from tests.executables import cache_executables, wrap_compiler
 
-pytest_plugins = ["tests.tiers", "tests.slowest_files", "tests.turns"]
+pytest_plugins = ["tests.tiers", "tests.slowest_files", "tests.turns", "tests.missing_extension"]
 
 jax.config.update("jax_num_cpu_devices", 64)
 jax.config.update("jax_numpy_rank_promotion", "raise")
@@ -103,7 +103,11 @@ def compiled_alike():
 # Annotated shapes are checked at every call. Modules without them are left out: there the checks of plain types would
 # take half of the time of all tests.
 ROOT = pathlib.Path(__file__).parent
-library = [path for path in ROOT.glob("crossover_jax/**/*.py") if "trainer" not in path.relative_to(ROOT).parts]
+library = [
+    path
+    for path in ROOT.glob("crossover_jax/**/*.py")
+    if not {"trainer", "sweeps", "finetuning"} & set(path.relative_to(ROOT).parts)
+]
 annotated = [path for path in library if "from jaxtyping import" in path.read_text()]
 install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for path in annotated], "beartype.beartype")
 
@@ -127,7 +131,7 @@ def get_topology_desc(topology_name="", platform=None, **kwargs):
 topologies.get_topology_desc = get_topology_desc
 
 
-WITH_TRAINER = ("trainer", "islands/trainer", "sweeps")  # the folders of tests that take longest
+WITH_TRAINER = ("trainer", "islands/trainer", "sweeps", "finetuning")  # the folders of tests that take longest
 
 
 def pytest_configure(config):

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 import jax
 import ml_collections
 
+from crossover_jax.finetuning.huggingface import tokenizer
 from crossover_jax.trainer.hardware.compile_only import gpu_devices
 from crossover_jax.trainer.hardware.gpus import GIB
-from crossover_jax.trainer.huggingface import tokenizer
 from crossover_jax.trainer.planning.verdicts import PHASES
 from crossover_jax.trainer.preflight import DoesNotFit, preflight
 from crossover_jax.trainer.settings.loading import load_config

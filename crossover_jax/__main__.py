@@ -113,15 +113,6 @@ def _run_entry(entry: Entry, replaced: Runner | None, command: Command, words: l
     return pkgutil.resolve_name(entry.main)(words) or 0
 
 
-def _generate(command: Command, words: list[str]) -> int:
-    """Run the command `generate`, if the packages for Hugging Face models are installed."""
-    try:
-        _import_trainer("huggingface.hub").require_extra()
-    except ValueError as error:
-        return report_error(error)
-    return _run_main("generate", command, words)
-
-
 def _doctor(command: Command, words: list[str]) -> int:
     """Run the command `doctor`, and return its exit code."""
     checks = {title: pkgutil.resolve_name(name) for each in INSTALLED for title, name in each.checks.items()}
@@ -151,7 +142,6 @@ _OF_CORE: dict[Command, Runner] = {
     tools.REPORT: partial(print_answer, _report),
     tools.EVAL: partial(_run_main, "evaluation"),
     tools.EXPORT: partial(_run_main, "export"),
-    tools.GENERATE: _generate,
     tools.PREPARE: partial(_run_main, "data.prepare"),
     training.PREFLIGHT: partial(_run_main, "preflight"),
     plan.COMMAND: partial(print_answer, plan.run),
@@ -166,7 +156,6 @@ _WITH_TRAINER = (
     tools.REPORT,
     tools.EVAL,
     tools.EXPORT,
-    tools.GENERATE,
     tools.PREPARE,
 )
 

@@ -75,11 +75,11 @@ OF_TASKS = {
     "crossover_jax.trainer.export": ("export",),
     "crossover_jax.islands.trainer.export": ("export",),
     "crossover_jax.trainer.exported_model": ("load_model",),
-    "crossover_jax.trainer.tasks.language": ("language_task",),
-    "crossover_jax.trainer.tasks.text": ("load_text",),
+    "crossover_jax.finetuning.tasks.language": ("language_task",),
+    "crossover_jax.finetuning.tasks.text": ("load_text",),
     "crossover_jax.trainer.task": ("Task", "Variables", "Loss", "Trained"),
     "crossover_jax.trainer.tasks.nnx": ("nnx_task",),
-    "crossover_jax.trainer.tasks.images.prediction": ("classify",),
+    "crossover_jax.finetuning.tasks.images.prediction": ("classify",),
 }
 CONF = """
 project = "crossover_jax"

@@ -60,7 +60,7 @@ def part_of(path):
 
 PACKAGE = ROOT / "crossover_jax"
 ISLANDS = PACKAGE / "islands"
-ON_THE_TRAINER = ("sweeps",)  # the extensions that have no library
+ON_THE_TRAINER = ("sweeps", "finetuning")  # the extensions that have no library
 TABLE = PACKAGE / "_base" / "extensions.py"
 ABOVE_LIBRARY = {  # the other folders of the islands, and what they may import besides their library and its layers
     "commands": {"commands", "islands.commands"},
@@ -174,12 +174,11 @@ def test_only_a_node_and_its_parts_assign_to_their_attributes():
 # The trainer, and what lies above it
 
 TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
-    {"__init__", "limits", "quoting", "task", "user_code"},
+    {"__init__", "added_modules", "limits", "quoting", "task", "user_code"},
     {"processes", "models", "configs"},
     {"hardware", "files"},
-    {"huggingface"},
     {"data"},
-    {"settings.request"},  # `language_task` takes a config too
+    {"settings.request"},  # a task's maker may be given a config
     {"tasks"},
     {"core"},
     {"settings"},
@@ -197,7 +196,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
         "evaluation",
         "export",
         "exported_model",
-        "generate",
         "preflight",
         "launch",
         "cli",
@@ -246,6 +244,7 @@ def test_settings_are_chosen_in_one_folder():
     writers = {f"crossover_jax.trainer.configs.config.{name}" for name in names}
     writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
     choosing = ("trainer.settings.", "islands.trainer.fitted", "islands.trainer.planning.")
+    choosing += ("finetuning.revisions", "finetuning.configs.")
     choosing = tuple(f"crossover_jax.{name}" for name in choosing)
     assert {module for module in writing if not module.startswith(choosing)} == {
         "crossover_jax.trainer.configs.default",
@@ -258,7 +257,7 @@ def test_no_later_function_writes_to_the_config_that_it_is_given():
     for module, path in PATHS.items():
         # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
         if re.match(
-            r"crossover_jax\.(sweeps|(islands\.)?trainer)\.(?!settings\.|configs|huggingface|checkpoints\.stored_run)",
+            r"crossover_jax\.(sweeps|finetuning|(islands\.)?trainer)\.(?!settings\.|configs|hugging|.*\.stored_run)",
             module,
         ):
             for function in path.read_text().split("def ")[1:]:
@@ -284,10 +283,24 @@ def test_no_module_imports_itself_by_way_of_others():
 # The core and its extensions
 
 FOLDERS = [extension.folder.name for extension in EXTENSIONS]
-NAMES = {"islands": "island", "sweeps": "sweep"}  # by which a file would speak of an extension
+# By which a file would speak of an extension.
+NAMES = {"islands": "island", "sweeps": "sweep", "finetuning": r"hugging ?face|(?<![a-z])lora(?![a-z])"}
 STILL_NAMED_IN = {  # besides the table and the migrations
     "islands": set(),
     "sweeps": {"trainer/configs/refusals.py", "trainer/configs/section.py"},  # a cell has the flags of other arms
+    "finetuning": {
+        # The flags --lora and --merge, the arguments of the same names, and the help of --model and of `export`.
+        *("commands/foreign_flags.py", "commands/plain_flags.py", "commands/tools.py", "trainer/configs/keys.py"),
+        *("trainer/export.py", "trainer/settings/loading.py", "trainer/tasks/own.py"),
+        # They pass on the Hub's token and cache.
+        *(f"trainer/launch/templates/{name}" for name in ("Dockerfile", "by_hand.sh", "openmpi.sh", "tpu_pod.sh")),
+        *(f"trainer/launch/templates/{name}.yaml" for name in ("indexed_job", "jobset", "jobset_tpu")),
+        *("trainer/launch/templates/slurm.sbatch", "trainer/launch/constraints.txt"),
+        # These mean the adapters of a user's own model, or the package `datasets`.
+        *("_jaxpr/roles.py", "_jaxpr/weight_flow.py", "algorithms/presets.py", "algorithms/transforms.py"),
+        *("exchange/mixing.py", "trainer/settings/task_summary.py", "trainer/tasks/nnx.py"),
+        *(f"trainer/data/{name}.py" for name in ("containers", "examples", "pipelines", "split_names")),
+    },
 }
 
 
@@ -323,7 +336,9 @@ def test_the_islands_library_and_upper_folders_import_only_what_they_may():
 def test_the_table_s_entry_points_exist_and_its_declarations_import_only_the_core():
     for extension in INSTALLED:
         entries = extension.read(extension.commands).entries({command.name: command for command in COMMANDS})
-        for name in (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries)):
+        points = (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries))
+        assert set(extension.modules.values()) <= PATHS.keys()
+        for name in filter(None, (*points, extension.kinds)):
             module, _, function = name.partition(":")
             assert re.search(rf"^(def {function}\(|{function} = )", PATHS[module].read_text(), re.MULTILINE), name
         for path in filter(None, (extension.commands, extension.keys)):

@@ -44,8 +44,7 @@ from experiments.studies import many_workers, slow_links
 from experiments.studies import one_call as one_call_study
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
-from tests.trainer import made_up
-from tests.trainer.images import photos
+from tests.trainer import made_up, photos
 
 PAGES = [
     *sorted(ROOT.glob("*.md")),

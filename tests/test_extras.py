@@ -10,17 +10,20 @@ from crossover_jax.__main__ import TRAINER_COMMANDS
 from crossover_jax.commands.extra import missing_trainer
 from tests import extras
 from tests.extras import ROOT
+from tests.finetuning.images import resnets
 from tests.released import inputs, make
 from tests.released.archives import unpack_archive
+from tests.trainer import photos
 from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
 from tests.trainer.helpers import read_rows
-from tests.trainer.images import photos, resnets
 
 PATHS = [path.relative_to(ROOT).with_suffix("") for path in sorted(ROOT.glob("crossover_jax/**/*.py"))]
 MODULES = [".".join(path.parts).removesuffix(".__init__") for path in PATHS]
 # The modules that need more than the library, or than the trainer. Only functions import the last.
-NEED_TRAINER = ("crossover_jax.trainer.",)
-NEED_HUGGINGFACE = ("crossover_jax.trainer.huggingface.sandbox",)
+NEED_TRAINER = tuple(
+    f"crossover_jax.{name}" for name in ("trainer.", "islands.trainer", "islands.launch", "sweeps", "finetuning")
+)
+NEED_HUGGINGFACE = ("crossover_jax.finetuning.huggingface.sandbox",)
 CHATS = "--model=base --data=chat.jsonl --lora=2"
 SHORT = "--config.steps=2 --config.num_workers=2 --config.simulate=yes"
 

@@ -52,7 +52,10 @@ def assign_tiers(item):
     part = "library"
     if "island" in path or "sites" in path or "faults/" in path:
         part = "islands"
-    elif any(folder in path for folder in ("trainer/", "sweeps/", "tests/experiments/")):
+    elif any(
+        folder in path
+        for folder in ("trainer/", "sweeps/", "crossover_jax/finetuning/", "tests/finetuning/", "tests/experiments/")
+    ):
         part = "trainer"
     if item.get_closest_marker("slow"):
         return {part}

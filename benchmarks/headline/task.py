@@ -8,9 +8,9 @@ import dataclasses
 import ml_collections
 import numpy as np
 
+from crossover_jax.finetuning.tasks import language
 from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.tasks import language
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:

@@ -25,6 +25,10 @@ class Extension(NamedTuple):
     checks: Mapping[str, str] = {}  # for `doctor`, by title; each takes this process's devices
     launch_files: str | None = None  # a folder, for `launch-files`
     results: Sequence[str] = ()  # names by which a folder is known to hold its results
+    kinds: str | None = None  # a `Kinds` of `trainer/tasks/kinds.py`
+    task_groups: Sequence[str] = ()  # its groups of keys that describe a task, as `model` and `dataset` do
+    presets: Sequence[str] = ()  # shipped configs, which `modules` puts beside the core's
+    modules: Mapping[str, str] = {}  # its modules that users import by a name in `crossover_jax.trainer`
 
     def read(self, path: str) -> ModuleType:
         """Run one of its files of declarations, which may import only the core."""
@@ -51,6 +55,31 @@ EXTENSIONS = (
         results=("roster",),
     ),
     Extension(PACKAGE / "sweeps", commands="declarations.py", results=("sweep.json",)),
+    Extension(
+        PACKAGE / "finetuning",
+        commands="declarations.py",
+        keys="keys.py",
+        key_names=(
+            *("dataset.columns", "dataset.encoding", "dataset.classes", "dataset.pixel_range"),
+            *("dataset.revision", "dataset.date", "model.revision", "model.base", "model.base_revision"),
+            *("lora.rank", "lora.alpha", "lora.targets", "lora.check_end_of_turn"),
+        ),
+        functions={
+            "language_task": "crossover_jax.finetuning.tasks.language:language_task",
+            "load_text": "crossover_jax.finetuning.tasks.text:load_text",
+            "load_model": "crossover_jax.finetuning.exported_model:load_model",
+        },
+        kinds="crossover_jax.finetuning.kinds:KINDS",
+        task_groups=("lora",),
+        presets=("finetune", "images"),
+        modules={
+            "crossover_jax.trainer.configs.finetune": "crossover_jax.finetuning.configs.finetune",
+            "crossover_jax.trainer.configs.images": "crossover_jax.finetuning.configs.images",
+            "crossover_jax.trainer.tasks.images": "crossover_jax.finetuning.tasks.images",
+            "crossover_jax.trainer.tasks.language": "crossover_jax.finetuning.tasks.language",
+        },
+    ),
 )
 INSTALLED = tuple(each for each in EXTENSIONS if (each.folder / each.commands).is_file())
 MISSING_KEYS = tuple(name for each in EXTENSIONS if each not in INSTALLED for name in each.key_names)
+ADDED_PRESETS = tuple(name for each in INSTALLED for name in each.presets)

@@ -123,7 +123,7 @@ def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
     if values["algorithm"] == "gossip" and values["gossip.topology"] not in TOPOLOGIES:
         names.append(values["gossip.topology"])
     if values["model.name"] not in models.MODELS:
-        names += [values["model.name"], values["model.base"]]
+        names += [values["model.name"], values.get("model.base")]
     names += data_paths(values)
     # Of the user's own options, only files count as inputs. A folder might be meant for results.
     options = [value for key, value in values.items() if key not in DEFAULTS and isinstance(value, str)]

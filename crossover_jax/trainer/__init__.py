@@ -2,7 +2,7 @@
 
     from crossover_jax import trainer
 
-    config = trainer.load_config(model="HuggingFaceTB/SmolLM2-135M-Instruct", data="chat.jsonl", lora=16)
+    config = trainer.load_config("lm", steps=200)
     state, rows = trainer.train(config, "run")
     trainer.export("run", "model")
 
@@ -17,6 +17,7 @@ from typing import Any
 
 from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.extra import missing_trainer
+from crossover_jax.trainer import added_modules
 
 # The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
@@ -31,8 +32,6 @@ _HOMES = {
     "Variables": "task",
     "Trained": "task",
     "nnx_task": "tasks.nnx",
-    "language_task": "tasks.language",
-    "load_text": "tasks.text",
     "Resume": "checkpoints.resume",
     "Diverged": "core.step",
     "Preempted": "processes",
@@ -75,7 +74,7 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        if name not in _HOMES:
+        if name in _OF_EXTENSIONS and _HOMES.get(name) != name:
             return pkgutil.resolve_name(_OF_EXTENSIONS[name])
         module = importlib.import_module(f"{__name__}.{_HOMES[name]}")
     except ModuleNotFoundError as error:
@@ -90,3 +89,4 @@ def __dir__() -> list[str]:
 
 
 sys.modules[__name__].__class__ = _Package
+sys.meta_path.append(added_modules.Finder())

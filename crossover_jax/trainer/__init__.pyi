@@ -14,9 +14,7 @@ from crossover_jax.trainer.task import Loss as Loss
 from crossover_jax.trainer.task import Task as Task
 from crossover_jax.trainer.task import Trained as Trained
 from crossover_jax.trainer.task import Variables as Variables
-from crossover_jax.trainer.tasks.language import language_task as language_task
 from crossover_jax.trainer.tasks.nnx import nnx_task as nnx_task
-from crossover_jax.trainer.tasks.text import load_text as load_text
 from crossover_jax.trainer.train import train as train
 
 def __getattr__(name: str) -> Any: ...  # the functions of extensions

@@ -25,11 +25,11 @@ from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.data.asked_splits import is_training_split
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
 from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.files.model_files import fetch_export
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
 from crossover_jax.trainer.hardware.memory import enlarge_pool
-from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut
@@ -72,14 +72,11 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
         raise ValueError(f"`RUN` must hold a run's checkpoints or an export, got {args.run}: name such a folder.")
     if (args.step, args.workers) != ("last", "mean"):
         raise ValueError(f"`--step` and `--workers` must be left out for {args.run}, an export of one model.")
-    folder = hub.model_folder(args.run, weights=False)
+    folder = fetch_export(args.run)
     is_orbax = (folder / WEIGHTS_FOLDER).is_dir()
-    is_user_format = record.config.get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
-    if is_user_format and not is_orbax:
-        raise ValueError(f"`RUN` must be in a format of the trainer, got {args.run} in its task's own: name the run.")
     if is_orbax:
         config, task = _load_task(record, args, args.base)
-    else:  # a format of the Hub, which the task reads as its pretrained model
+    else:  # an extension's format, which the task reads as its pretrained model
         config, task = _load_task(_start_from_export(record, args.run, args.base), args, None)
     shapes = jax.eval_shape(partial(first_variables, task, 0))
     if is_orbax:
@@ -90,17 +87,11 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
 
 
 def _start_from_export(record: Record, export: str, base: str | None) -> Record:
-    """Rewrite a run's recorded config so that the task loads the export as its pretrained model."""
-    kept = ("model.options.dtype", "model.options.ignore")  # the export's files define all other options
-    values = {key: x for key, x in record.config.items() if key in kept or not key.startswith("model.options.")}
-    values |= {"model.name": export if "://" in export else os.path.abspath(export), "model.revision": None}
-    values |= {"model.base": base, "model.base_revision": None}
-    data = record.data
-    # A LoRA run whose export has no adapter file was exported with --merge.
-    if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:
-        values = {key: x for key, x in values.items() if not key.startswith("lora.")}
-        data = data.partition(", ")[2]  # without the digest of the frozen base
-    return Record(values, values, data)
+    """Return the record of a run that begins from the export. Raises `ValueError` if no kind of task reads that."""
+    for kinds in tasks.added_kinds():
+        if (started := kinds.start_from_export(record, export, base)) is not None:
+            return started
+    raise ValueError(f"`RUN` must be in a format of the trainer, got {export} in its task's own: name the run.")
 
 
 def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[Plan, Task]:

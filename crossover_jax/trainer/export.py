@@ -188,7 +188,7 @@ def export(
         )
         worker = parse_worker(workers, record)
         subject = describe(record, worker)
-        if merge and config.lora.rank is None:
+        if merge and config.get("lora.rank") is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
         request = _Request(
             worker,

@@ -63,7 +63,7 @@ class Task:
       init: makes the initial parameters, or `Variables` with parameters and state, from a random key. It is traced.
       loss: `loss(variables, batch, key=key, train=train)`. A batch is its examples stacked along a new first axis.
       train_data: columns with one row per example (a dict, tuple or dataclass of arrays, a data frame); anything with
-        `len` and indexing, such as a data set of grain, Hugging Face or torch; or a stream: an iterable, or a function
+        `len` and indexing, such as a data set of grain, `datasets` or torch; or a stream: an iterable, or a function
         that yields examples, from number `start` on if it has that argument. All examples must have the same shapes.
       eval_data: held-out data in any of the same forms. A stream must be finite.
       preprocess: `preprocess(example, rng)` makes arrays of an example, on the host. `rng` is a
@@ -71,7 +71,7 @@ class Task:
       pretrained: `Variables` whose leaves replace those that `init` makes under the same names. Others may be missing,
         such as a new head. A leaf is an array, or anything with `shape`, `dtype` and indexing by slices: each process
         reads only what its devices hold.
-      frozen: leaves as in `pretrained` that are never trained, sent or saved, such as the base model of LoRA. Each
+      frozen: leaves as in `pretrained` that are never trained, sent or saved, such as the base model of adapters. Each
         device holds one copy.
       frozen_digest: identifies `frozen` in checkpoints. None: a digest of all its bytes.
       specs: how a worker of several devices shards `params` and `frozen`: `Variables` of PartitionSpecs over the axes
@@ -123,6 +123,10 @@ class Task:
     def language_model(self) -> Any:
         """Return the `LanguageModel` of a task that `language_task` made, else None."""
         return None
+
+    def with_language_model(self, model: Any, *, has_chats: bool) -> "Task":
+        """Return a task that has a `language_model` with another one, which it exports as trained on chats or not."""
+        raise NotImplementedError
 
 
 def get_language_model(task: Task | None) -> Any:

@@ -10,11 +10,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax.finetuning.models import causal_lm, rope
+from crossover_jax.finetuning.models.attention import Visible
+from crossover_jax.finetuning.models.cross_entropy import cross_entropy
+from crossover_jax.finetuning.tasks import language
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.models.language import causal_lm, rope
-from crossover_jax.trainer.models.language.attention import Visible
-from crossover_jax.trainer.models.language.cross_entropy import cross_entropy
-from crossover_jax.trainer.tasks import language, variables
+from crossover_jax.trainer.tasks import variables
 
 PyTree = Any
 TOP = 2  # layers that are trained without LoRA

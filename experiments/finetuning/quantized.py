@@ -12,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
-from crossover_jax.trainer.models.language.quantization import FORMATS
+from crossover_jax.finetuning.models.quantization import FORMATS
 from crossover_jax.trainer.train import train
 from experiments.finetuning.dictionary import config_for, first_loss, write_chats
 

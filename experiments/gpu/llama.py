@@ -96,7 +96,7 @@ def _rotate(x: jax.Array) -> jax.Array:
 
 def write_config(folder: pathlib.Path, model: Llama) -> pathlib.Path:
     """Write a config.json and a tokenizer of bytes. As `--model`, the returned file trains from scratch."""
-    from crossover_jax.trainer.huggingface import tokenizer  # a plain loop needs no trainer
+    from crossover_jax.finetuning.huggingface import tokenizer  # a plain loop needs no trainer
 
     folder.mkdir(parents=True, exist_ok=True)
     tokenizer.of_bytes().save(folder)

@@ -15,12 +15,13 @@ from safetensors.numpy import load_file
 
 from benchmarks.headline import inputs, picture, results, settings
 from benchmarks.network import hosts
+from crossover_jax.finetuning.huggingface import weights
+from crossover_jax.finetuning.tasks import language
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.huggingface import weights
 from crossover_jax.trainer.task import Variables
-from crossover_jax.trainer.tasks import language, variables
+from crossover_jax.trainer.tasks import variables
+from tests.finetuning.language import tiny
 from tests.needs import skip_or_fail_in_ci
-from tests.trainer.language import tiny
 
 pytestmark = pytest.mark.tools
 ROOT = pathlib.Path(__file__).parents[2]

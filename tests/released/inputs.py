@@ -7,9 +7,6 @@ import numpy as np
 import safetensors.numpy
 from PIL import Image
 
-from crossover_jax.trainer.huggingface import tokenizer
-from tests.trainer.language import tiny
-
 MODEL = {
     "model_type": "llama",
     "vocab_size": 257,
@@ -217,6 +214,9 @@ def make_algorithm(optimizer, local_steps=1):
 
 
 def write_model(folder, **sizes):
+    from crossover_jax.finetuning.huggingface import tokenizer  # the other inputs need no extension
+    from tests.finetuning.language import tiny
+
     fields = MODEL | sizes
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(fields))

@@ -11,6 +11,7 @@ from crossover_jax.sweeps.arms import make_plan
 from crossover_jax.sweeps.fork_server import Program
 from crossover_jax.sweeps.grid import Grid
 from tests.trainer.run.test_foreign_code import (
+    check_child_process,
     load_foreign_config,
     plant,  # noqa: F401  # a fixture
     write_known,
@@ -68,3 +69,8 @@ def test_a_sweep_asks_for_trust_before_it_reads_a_run_s_config(key, plant):
     load_foreign_config(key, plant)
     with pytest.raises(ValueError, match="--trust_code"):
         make_plan(Grid(base="run/config.json"))
+
+
+def test_the_search_for_devices_imports_nothing_from_a_project_or_the_current_folder(plant, monkeypatch):
+    monkeypatch.setattr(slots, "has_only_cpus", lambda: False)
+    check_child_process(slots._find_devices, plant, monkeypatch)

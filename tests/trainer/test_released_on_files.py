@@ -52,7 +52,7 @@ BEGINS_ANEW = re.compile(
 def unpacked(name, tmp_path, monkeypatch):
     """The test runs in a folder like the one in which the archive was written."""
     unpack_archive(make.HERE / f"{name}.tar.xz", tmp_path)
-    (tmp_path / "configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
+    (tmp_path / "configs").symlink_to(ROOT / "crossover_jax/finetuning/configs")
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
 

@@ -31,7 +31,7 @@ sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr
 from crossover_jax.__main__ import COMMANDS, main
 from crossover_jax._base.extensions import EXTENSIONS
 assert not any(importlib.util.find_spec(f"crossover_jax.{each.folder.name}") for each in EXTENSIONS)
-assert not any(word in repr(list(COMMANDS)) for word in ("island", "sweep"))
+assert not any(word in repr(list(COMMANDS)) for word in ("island", "sweep", "generate"))
 for line in sys.argv[1:]:
     assert main(shlex.split(line)) == 0
 """

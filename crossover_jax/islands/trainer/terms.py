@@ -16,8 +16,8 @@ def connection_terms(config: Plan, task: Task) -> dict[str, str]:
     terms = {"--config.weighting": config["weighting"]}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
     terms["--config.fitted"] = config["fitted"]
-    if config.lora.rank is not None:
-        terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"
+    if (rank := config.get("lora.rank")) is not None:
+        terms["--config.lora.alpha"] = f"{config['lora.alpha'] or 2 * rank:g}"
     if tasks.get_task_kind(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes
         terms["--config.dataset.name"] = config.dataset.name
     if task.classes and "--config.dataset.classes" not in terms:

@@ -1,6 +1,5 @@
 """Rebuilds the config and the task of a stored run on any machine, loading no more than the caller needs."""
 
-import dataclasses
 import os
 from collections.abc import Collection
 from functools import partial
@@ -15,7 +14,7 @@ from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.record import Record
-from crossover_jax.trainer.models.language import target
+from crossover_jax.trainer.models import target
 from crossover_jax.trainer.settings.checks import complete_recorded_values, config_of
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
@@ -72,7 +71,7 @@ def rebuild_config(
     if base is not None:
         if values["model.name"] in models.MODELS:
             raise ValueError(f"`--base` must be left out for a run that began from no given model, got {base}.")
-        if os.fspath(base) != values["model.name"]:
+        if os.fspath(base) != values["model.name"] and "model.revision" in values:
             values["model.revision"] = None
         values["model.name"] = _for_task(values["task"], "model.name", base)
     directory = home if user_code.needs_import(values["task"], "task") else None
@@ -183,12 +182,7 @@ def task_without_data(
             f"{config.model.name} must have the tokenizer and chat template that the run was trained with, got others: "
             "put the originals back or name them by --base, or pass --allow_config_change=tokenizer to use these."
         )
-    from crossover_jax.trainer.tasks.language import LanguageTask, export_files  # slow to import
-
-    assert isinstance(task, LanguageTask)
-    return dataclasses.replace(
-        task, model=language_model, export=partial(export_files, language_model, has_chats=facts["has_chats"])
-    )
+    return task.with_language_model(language_model, has_chats=facts["has_chats"])
 
 
 def _require_stored_state(record: Record, task: Task) -> None:

@@ -19,7 +19,7 @@ class Reader(NamedTuple):
     """A condition that a run must meet for a key to have any effect.
 
     Attributes:
-      description: names the runs that meet the condition, as in "a run with --lora".
+      description: names the runs that meet the condition, as in "a run with --data".
       cause: the config key that decides, or a fact about the run from `collect_run_facts`.
       reads: whether a run with this value of `cause` reads the key.
       is_strict: whether a non-default value is an error in other runs, instead of a warning.

@@ -42,14 +42,8 @@ RECIPES = ("fashion_mnist", "mnist", "cifar10", "imagenet2012")  # the built-in 
 TFDS = _strict(
     "a data set of TFDS that is not built in", "dataset.name", lambda name: name not in (*RECIPES, "text", "files")
 )
-COLUMNS = _strict(
-    "a run with --data, or on a data set that is not built in,",
-    "dataset.name",
-    lambda name: name not in (*RECIPES, "text"),
-)
 SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text", "files"))
 NO_TEXT = _strict("a run on images", "dataset.name", lambda name: name != "text")
-LORA = _strict("a run with --lora", "lora.rank", lambda rank: rank is not None)
 CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every", lambda every: every is not None)
 BY_TIME = -1  # the value of `checkpoint.every` that means saving by elapsed time
 TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
@@ -63,13 +57,8 @@ NO_EVAL_DATA = Reader("a run without --eval_data", "dataset.eval_data", lambda p
 DIRICHLET = Reader(
     "a run with --config.dataset.partition=dirichlet", "dataset.partition", lambda kind: kind == "dirichlet"
 )
-IMAGES = Reader("a run on images", "has_text", lambda has_text: not has_text)
 AUGMENTS = Reader("a run on images, or a task with `preprocess`,", "can_augment")
 TEXT = Reader("a run on text", "has_text")
-LANGUAGE_MODEL = Reader("a language model on --data", "has_language_model")
-HUB_MODEL = Reader("a model of the Hub", "has_hub_model")
-HUB_DATA = Reader("a data set of the Hub", "dataset.data_dir", lambda path: str(path).startswith("hf://"))
-ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
 STREAMED = Reader("a run with --config.diloco.stream=True", "diloco.stream")
 DURING = _strict("a run with --config.crossover.during=True", "crossover.during")
 GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
@@ -148,31 +137,7 @@ class DatasetKeys(Section):
         None, "--eval_data; None: a validation folder, or a part held out", read_by=(OWN_DATA,)
     )
     held_out: float = key(0.05, "the fraction of --data to evaluate on, if no other", PART, (OWN_DATA, NO_EVAL_DATA))
-    columns: str | None = _of_site(None, "the roles of columns in --data; None: by their names", read_by=(COLUMNS,))
-    encoding: str | None = _of_site(
-        None, "of text files in --data, such as cp1252; None: detected", read_by=(OWN_DATA,)
-    )
     accept: str | None = _of_site(None, "flaws of the data to train with, as a refusal names them: skipped,unread")
-    classes: str | None = key(
-        None, "in order: cat,dog or a JSON list; None: those of the data", read_by=(OWN_DATA, IMAGES)
-    )
-    pixel_range: str | None = key(
-        None, "BLACK,WHITE of images with over 8 bits; None: fitted", read_by=(OWN_DATA, IMAGES)
-    )
-    revision: str | None = _of_site(
-        None,
-        "commit of a data set of the Hub; None: the newest, which is recorded",
-        read_by=(HUB_DATA,),
-        follows=("dataset.data_dir",),
-        is_open=True,
-    )
-    date: str | None = _of_site(
-        None,
-        "that a chat template prints, as 2025-01-31; None: the run's first day",
-        read_by=(LANGUAGE_MODEL,),
-        follows=("dataset.name",),
-        is_open=True,
-    )
     partition: str = key(
         "iid",
         "dirichlet and by_label give each worker a fixed share of the examples, by their classes",
@@ -195,31 +160,8 @@ class ModelOptions(Options):
 
 class ModelKeys(Section):
     name: str = key("resnet8", "--model: mlp, decoder, resnet50, ..., a folder or a name on the Hub", scope="site")
-    revision: str | None = _open(
-        None,
-        "commit of a model of the Hub; None: the newest, which is recorded",
-        read_by=(HUB_MODEL,),
-        follows=("model.name",),
-    )
-    base: str | None = key(
-        None, "of an adapter in --model; None: the one that it names", read_by=(ADAPTER,), scope="site"
-    )
-    base_revision: str | None = _open(
-        None, "the commit of that base", read_by=(ADAPTER,), follows=("model.name", "model.base")
-    )
     options: ModelOptions = group(
         ModelOptions, help="the model's own options, which differ between models: --config.model.options.width=32"
-    )
-
-
-class LoraKeys(Section):
-    rank: int | None = key(None, "--lora; None: all weights are trained", COUNT, (OWN_DATA,), scope="terms")
-    alpha: float | None = key(None, "adapters are scaled by alpha / rank; None: twice the rank", SCALE, (LORA,))
-    targets: str = key("all-linear", "or names with commas, such as q_proj,v_proj", read_by=(LORA,))
-    check_end_of_turn: bool = _open(
-        True,
-        "if the base has never learned its end-of-turn token, end turns with a stop token that it has",
-        read_by=(LORA._replace(is_strict=False),),
     )
 
 
@@ -474,7 +416,6 @@ class Plan(Section):
 
     dataset: DatasetKeys = group(DatasetKeys)
     model: ModelKeys = group(ModelKeys)
-    lora: LoraKeys = group(LoraKeys)
     master_weights: bool = _open(
         True,
         "train a task's bfloat16 and float16 parameters in float32; its loss still gets its own dtypes",
@@ -564,6 +505,7 @@ def _declare_keys() -> dict[str, Key]:
 
 KEYS = _declare_keys()
 ADDED_KEYS = {name for extension in INSTALLED for name in extension.key_names}
+ADDED_TASK_GROUPS = tuple(f"{name}." for extension in INSTALLED for name in extension.task_groups)
 # The sections of the reference, by their first keys.
 _TITLES = {"seed": "General", "dataset.name": "Data", "model.name": "Model", RATE: "Schedule"}
 _TITLES |= {"optimizer": "Optimizers", "algorithm": "Algorithms"}

@@ -1,12 +1,11 @@
-"""Loads training data: TFDS data sets (without TensorFlow), users' text and images, and a task's own data.
+"""Loads training data: TFDS data sets (without TensorFlow), text as bytes, and a task's own data.
 
 Two lines feed a training run:
 
     train = load("fashion_mnist", "train", data_dir=data_dir)
     for batch in train_batches(train, batch_size=256, num_workers=8, seed=0): ...
 
-Every source becomes a `Split` (`split.py`), from which `batches.py` reads. `documents/` loads users' text, `images/`
-their images, and `pipelines.py` a task's data.
+Every source becomes a `Split` (`split.py`), from which `batches.py` reads. `pipelines.py` loads a task's data.
 
 The position in a stream of examples is the step times the batch size. Every host iterates over the whole stream, so
 batches do not depend on the device layout, and checkpoints need no iterator state. In exchange, a resumed run must read

@@ -13,7 +13,7 @@ import numpy as np
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.processes.join import was_launched
 
 MIB = 2**20

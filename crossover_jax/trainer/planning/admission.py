@@ -16,7 +16,7 @@ from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.program import count_steps, place_workers
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import total_bytes
-from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.models.target import planning
 from crossover_jax.trainer.planning import verdicts
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit

@@ -141,12 +141,10 @@ def _flags_between(config: Plan, other: Plan) -> str:
 
 
 def _smaller_states(base: _Variant) -> Iterator[_Variant]:
-    """Yield variants of the run that successively add remat, LoRA and a quantized base model."""
+    """Yield variants of the run that successively add the savings that its kind of task offers."""
     config = base.config
     flags: dict[str, str] = {}
-    steps = [("model.options.remat", True), ("lora.rank", config.lora.rank or 16)]
-    steps += [("model.options.quantize", "int8"), ("model.options.quantize", "nf4")]
-    for key, value in steps:
+    for key, value in tasks.get_task_kind(config).savings(config):
         if config.get(key, True if key.endswith("remat") else None) == value:
             continue
         config = derive(config, {key: value})

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from etils import epy
 from jax.sharding import AbstractMesh
 
 import crossover_jax as cj
@@ -21,15 +20,9 @@ from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.core.program import build_program, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
-from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.task import Task, Variables, by_name, get_language_model
 
-with epy.lazy_imports():  # most runs do not need it
-    from crossover_jax.trainer.models.language import layers
-
-
 PyTree = Any
-LOGITS_AT_A_TIME = 2**26
 SAFETY_FACTOR = 1.5  # on estimated temporaries
 
 
@@ -110,8 +103,8 @@ class Footprint:
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
         if model := get_language_model(self._task):
             tokens = self._count_tokens(micro_batches)
-            per_worker = _forward_backward_bytes(
-                model, tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
+            per_worker = model.forward_backward_bytes(
+                tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
             )
             backward += workers_per_device(config, self._cluster) * per_worker + self._saved_bytes(micro_batches)
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
@@ -197,35 +190,3 @@ def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:
     for leaf, spec in zip(jax.tree.leaves(shapes), jax.tree.leaves(specs), strict=True):
         total += num_bytes(leaf) // math.prod(mesh.shape[axis] for axis in jax.tree.leaves(tuple(spec)))
     return total
-
-
-def _forward_backward_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, tensor: int) -> float:
-    """Estimate the temporary bytes of a language model's forward and backward pass.
-
-    The constant factors are rounded from the memory analysis of compiled steps.
-    """
-    sizes = model.source.architecture
-    itemsize = jnp.dtype(model.dtype).itemsize
-    query_width = sizes.num_attention_heads * sizes.head_dim
-    layer_inputs = tokens * sizes.num_hidden_layers * sizes.hidden_size * itemsize
-    mlp_tokens = tokens
-    if model.remat:
-        is_read_only = model.lora is not None and not is_sharded
-        mlp_tokens = min(tokens, layers.FROZEN_MLP_TOKENS if is_read_only else layers.MLP_TOKENS)
-    in_attention = 6 * tokens * (sizes.hidden_size + query_width / tensor)
-    in_mlp = 5 * mlp_tokens * sizes.intermediate_size / tensor
-    inside_layer = (in_attention + in_mlp) * itemsize
-
-    layer_weights = sizes.hidden_size * (3 * query_width + 3 * sizes.intermediate_size) / tensor
-    head_weights = sizes.hidden_size * sizes.vocab_size / tensor
-    in_layers = inside_layer + 2 * layer_weights * itemsize  # sliced, gathered or dequantized
-    in_loss = 3 * 4 * min(tokens * sizes.vocab_size, LOGITS_AT_A_TIME)
-    if is_sharded or model.lora is None:
-        in_loss += head_weights * itemsize
-    if model.lora is None:  # weight gradients exist unsharded before their reduce-scatter
-        in_layers += 4 * layer_weights
-        in_loss += 2 * 4 * head_weights
-    if target.emulates_bfloat16:  # each matmul converts its operands to float32
-        in_layers += 4 * layer_weights
-        in_loss += 4 * head_weights
-    return layer_inputs + max(in_layers, in_loss)

@@ -9,7 +9,7 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.hardware.cluster import survey
-from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.models.target import planning
 from crossover_jax.trainer.processes import changes, say
 from crossover_jax.trainer.settings.checks import check_settings
 from crossover_jax.trainer.settings.effects import warn_without_effect

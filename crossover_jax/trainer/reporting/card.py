@@ -8,8 +8,8 @@ from typing import Any
 from crossover_jax._base.leaves import flatten
 from crossover_jax.migrations.records import migrate_record, read_card
 from crossover_jax.trainer import data
+from crossover_jax.trainer.files.model_files import read_json, write_json
 from crossover_jax.trainer.files.record import Record, parse_record
-from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.quoting import for_markdown
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings.checks import versions
@@ -32,12 +32,25 @@ CARD = """\
 Call a module of your own with them as `{call}`.
 {inputs}
 """
+USAGE = """\
+In this folder:
+
+```python
+import numpy as np
+from crossover_jax import trainer
+
+model = trainer.load_model(".")
+{inputs} = np.zeros({shape}, np.uint8)  # replace with yours
+predictions = model({inputs}).argmax(-1)
+print(predictions)
+```"""
+WITH_ORBAX = """\
+With orbax alone, `orbax.checkpoint.StandardCheckpointer().restore(os.path.abspath("model"))` reads the weights as
+nested dicts of numpy arrays, `params` and `model_state`. config.json describes the model."""
 
 
 def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
     """Return the README.md of a built-in model on a built-in data set."""
-    from crossover_jax.trainer.tasks.images.card import USAGE, WITH_ORBAX  # slow to import
-
     call, inputs = how_to_call(dataset)
     return CARD.format(
         config=record.run_config,
@@ -54,13 +67,13 @@ def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
 def write_training(folder: pathlib.Path, record: Record) -> None:
     """Store in an export how its model was trained, from which `eval` rebuilds the task."""
     if not (folder / TRAINING).exists():  # a user's task may have written a file of this name
-        hub.write_json(folder / TRAINING, record.for_export())
+        write_json(folder / TRAINING, record.for_export())
 
 
 def read_training(folder: pathlib.Path) -> Record | None:
     """Read how an exported model was trained, or return None if the folder is no export."""
     if (folder / TRAINING).is_file():
-        stored = hub.read_json(folder / TRAINING)
+        stored = read_json(folder / TRAINING)
     else:
         stored = read_card((folder / "README.md").read_text("utf-8") if (folder / "README.md").is_file() else "") or {}
     is_ours = isinstance(stored.get("config"), dict) and "data" in stored["config"]

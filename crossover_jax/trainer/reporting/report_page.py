@@ -31,7 +31,7 @@ from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.migrations.records import migrate_rows
 from crossover_jax.trainer import checkpoints, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.keys import KEYS, plain_key
+from crossover_jax.trainer.configs.keys import ADDED_TASK_GROUPS, KEYS, plain_key
 from crossover_jax.trainer.core.sent_bytes import PURPOSES
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
@@ -475,7 +475,9 @@ def settings(runs: Sequence[Run]) -> str:
 
 def select_used_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a run has read. Variants of an optimizer have their shared keys under the plain name."""
-    of_task = ("dataset.", "model.", "lora.") if config.get("task") else ()  # which it may read for its own ends
+    of_task = (
+        ("dataset.", "model.", *ADDED_TASK_GROUPS) if config.get("task") else ()
+    )  # which it may read for its own ends
     return {
         plain_key(key, config.get("optimizer", "")): value
         for key, value in config.items()

@@ -65,10 +65,7 @@ def model_flops(task: Task, examples: int) -> float:
         if task.unit != "token" or "tokens" not in batch:  # a user's loss may call the model any number of times
             return 0.0
         sequence = batch["tokens"].shape[1]
-        from crossover_jax.trainer.models.language.architecture import flops_per_token
-
-        per_token = flops_per_token(model.source.architecture, sequence, frozen=task.frozen is not None)
-        return examples * sequence * per_token
+        return examples * sequence * model.flops_per_token(sequence, frozen=task.frozen is not None)
     params, state, _ = jax.eval_shape(partial(first_variables, task, 0))
     frozen = jax.tree.map(to_shape_dtype, task.frozen)
     key = jax.eval_shape(jax.random.key, 0)

@@ -31,7 +31,7 @@ from crossover_jax.trainer.configs.config import (
 )
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.hints import require_known
-from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, Plan, key_in_effect, keys_with
+from crossover_jax.trainer.configs.keys import ADDED_TASK_GROUPS, DECAYS, DEFAULTS, KEYS, Plan, key_in_effect, keys_with
 from crossover_jax.trainer.configs.section import Basis, Setting
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -195,7 +195,7 @@ def unread_keys(config: Plan, facts: Mapping[str, Any] = {}) -> Iterator[tuple[s
     run = flat_settings(config) | dict(facts)
     for key, default_value in DEFAULTS.items():
         is_read_by_task = (
-            config.task is not None and key.startswith(("dataset.", "lora.")) and key not in PARTITION_KEYS
+            config.task is not None and key.startswith(("dataset.", *ADDED_TASK_GROUPS)) and key not in PARTITION_KEYS
         )
         if run[key] != default_value and not is_read_by_task:
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
@@ -232,7 +232,7 @@ def is_left_to_task(config: Plan, key: str) -> bool:
     """Return whether only the user's task, and not the trainer, can read `key`."""
     if config.task is None or key.startswith(TRAINER_KEY_PREFIXES):
         return False
-    return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
+    return key.startswith(("dataset.", "model.", *ADDED_TASK_GROUPS, "label_smoothing")) or key not in KEYS
 
 
 def _is_builtin(config: Plan) -> bool:

@@ -13,9 +13,10 @@ import jax
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.costs.extra_steps import describe_extra_steps, predict_steps
-from crossover_jax.trainer import configs, models, processes, tasks
+from crossover_jax.trainer import configs, processes, tasks
 from crossover_jax.trainer.configs.config import basis, get_request, given_values, is_fixed, is_given, setting
 from crossover_jax.trainer.configs.keys import (
+    ADDED_TASK_GROUPS,
     ALGORITHMS,
     BY_TIME,
     DEFAULTS,
@@ -42,7 +43,6 @@ from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
 from crossover_jax.trainer.data import DATASETS
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
 from crossover_jax.trainer.settings.optimizer import gossips_at_every_step
@@ -117,9 +117,8 @@ def collect_run_facts(config: Plan, task: Task, params: PyTree) -> dict[str, Any
         "has_text": has_text,
         "can_augment": task.preprocess is not None if is_user_task else not has_text,
         "has_language_model": model is not None,
-        "has_hub_model": config.model.name not in models.MODELS and hub.is_on_hub(config.model.name),
-        "has_adapter": model is not None and model.source.adapter is not None,
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
+        **{name: fact for kinds in tasks.added_kinds() for name, fact in kinds.collect_facts(config, task).items()},
     }
 
 
@@ -205,7 +204,7 @@ def check_unread(config: Plan, task: Task, read_keys: Collection[str]) -> None:
             if key in tasks.SPLIT_KEYS and not basis(config).stored:
                 raise tasks.make_unread_error(f"{format_flag(key)}={value}", config.task, key)
             problem = f"{format_flag(key)}={value} has no effect: the task {config.task} has not read it"
-            if key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) and value is not None:
+            if key.startswith(("dataset.", "model.", *ADDED_TASK_GROUPS, "label_smoothing")) and value is not None:
                 refuse_new_run(config, [key], f"{problem}. Leave it out, or read `config.{key}` in that function.")
             else:  # a config file may have keys for its own use
                 processes.say(f"WARNING: {problem}.")

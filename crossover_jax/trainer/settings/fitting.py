@@ -14,7 +14,7 @@ from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import basis, is_open, setting, with_choices_of, with_suggestions, with_values
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.program import count_steps
-from crossover_jax.trainer.data import acceptance, documents
+from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
 from crossover_jax.trainer.processes.log import silence
@@ -196,11 +196,10 @@ def fit_sequence_length(
 
 def measure_text(config: Plan, task: Task, sequence: int) -> TextSize | None:
     """Count the packed sequences and the longest document's tokens; return None if this length is unusable."""
-    source = task.language_model.source
     accept = acceptance.extend(config.dataset.accept, acceptance.ALL)  # chats are too long at some of these lengths
     dataset = with_values(config, {"dataset.sequence": sequence, "dataset.accept": accept}).dataset
     with contextlib.suppress(ValueError):
-        train, held_out = documents.load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
+        train, held_out = task.language_model.load_text(dataset)
         return TextSize(len(train), max(train.longest_document(), held_out.longest_document()))
     return None
 

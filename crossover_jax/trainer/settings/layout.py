@@ -14,7 +14,7 @@ from crossover_jax.trainer.configs.config import is_fixed, is_open, setting, wit
 from crossover_jax.trainer.configs.keys import REMAT, Plan
 from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.models.target import planning
 from crossover_jax.trainer.planning.footprint import (
     Footprint,
     data_devices,

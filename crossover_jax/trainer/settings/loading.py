@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
+from crossover_jax._base.extensions import ADDED_PRESETS
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.trainer import tasks, user_code
@@ -38,10 +39,8 @@ from crossover_jax.trainer.settings.origins import read_origins
 from crossover_jax.trainer.task import Task
 
 CONFIGS = pathlib.Path(default.__file__).parent
-SHIPPED = (
-    *("cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "finetune"),
-    *("imagenet", "images", "lm", "lm_1m", "task"),
-)
+OWN_PRESETS = ("cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "imagenet", "lm", "lm_1m", "task")
+SHIPPED = tuple(sorted((*OWN_PRESETS, *ADDED_PRESETS)))
 DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
 MAY_BE_NONE = [name for name in DEFAULTS if KEYS[name].is_optional]
 # A run's own config.json is recognized by having keys of algorithms and optimizers that exclude each other.
@@ -231,31 +230,11 @@ def _switch_preset(config: ConfigDict, later: Mapping[str, Any]) -> ConfigDict:
 
 
 def _choose_preset(values: Mapping[str, Any]) -> str | None:
-    """Return the name of the preset for a task, or for a model on the user's files; None for anything else."""
-    keys = ("task", "model.name", "model.revision", "dataset.data_dir")
-    task, model, revision, source = (typed(key, values.get(key)) for key in keys)
-    if task is not None:
-        return "finetune:task" if _is_pretrained_language_model(model) else "task"
-    if values.get("dataset.name") != tasks.FILES:
-        return None
-    if model is None:
-        if "://" in (source or ""):
-            raise ValueError(
-                f"--model must be given with data in a bucket or on the Hub, got only {source}: pass --model=resnet18 "
-                "for images, or --model=decoder for text."
-            )
-        return "images" if tasks.looks_like_images(source or "") else "lm"
-    return "lm" if model == "decoder" else tasks.kind_of_model(model, revision).preset
-
-
-def _is_pretrained_language_model(name: str | None) -> bool:
-    """Return whether `name` is a language model. An unknown name is no error, since a task may define it."""
-    if name is None or not ("/" in name or os.path.isdir(name)):
-        return False
-    try:
-        return tasks.kind_of_model(name).is_language_model
-    except ValueError:
-        return False
+    """Return the name of the preset that an extension or a task asks for; None for anything else."""
+    for kinds in tasks.added_kinds():
+        if name := kinds.choose_preset(values):
+            return name
+    return None if values.get("task") is None else "task"
 
 
 def find_python_file(source: str | None) -> str | None:

@@ -14,7 +14,7 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definiti
 from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import optimizer_for_allreduce
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.task import Task
 

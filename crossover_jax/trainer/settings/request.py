@@ -4,13 +4,14 @@ Nothing here depends on devices, on a model's weights or on a stored run, so a c
 """
 
 import contextlib
+import importlib
 import itertools
 import os
 
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import models
-from crossover_jax.trainer.configs import finetune
+from crossover_jax._base.extensions import ADDED_PRESETS
+from crossover_jax.trainer import configs, models
 from crossover_jax.trainer.configs.config import (
     basis,
     freeze,
@@ -21,7 +22,7 @@ from crossover_jax.trainer.configs.config import (
     with_values,
 )
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, FILES, KEYS, RATE, Plan
+from crossover_jax.trainer.configs.keys import DEFAULTS, FILES, KEYS, Plan
 from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.configs.values import require_json
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
@@ -49,10 +50,17 @@ def merge_layers(config: Plan) -> Plan:
     asks_for_test = is_given(request, "dataset.eval_split") and request.dataset.eval_split == "test"
     if asks_for_test and request.dataset.name == FILES and is_open(request, "dataset.prefer_test"):
         request = with_values(request, {"dataset.prefer_test": True})
-    if basis(request).preset == "finetune" and request.lora.rank is not None:
-        request = with_suggestions(request, {RATE: finetune.LORA_RATE})
+    request = _adapt_preset(request)
     request = _locate_tfds_dataset(_reset_keys_of_other_dataset(request))
     return _drop_options_of_other_model(_choose_augmentation(request))
+
+
+def _adapt_preset(config: Plan) -> Plan:
+    """Let an extension's preset suggest other values for the user's settings, if it has a function `adapt`."""
+    if (name := basis(config).preset) not in ADDED_PRESETS:
+        return config
+    preset = importlib.import_module(f"{configs.__name__}.{name}")
+    return preset.adapt(config) if hasattr(preset, "adapt") else config
 
 
 def _keep_pins_of_repeated_run(config: Plan) -> Plan:

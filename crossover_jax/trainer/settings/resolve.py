@@ -22,13 +22,12 @@ from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
-from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.models.target import planning
 from crossover_jax.trainer.planning import admission
 from crossover_jax.trainer.settings import checks, defaults, effects, fitting, gossip, layout, link, optimizer, search
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.diloco import check_error_decay
 from crossover_jax.trainer.settings.learning_rate import choose_learning_rate
-from crossover_jax.trainer.settings.revisions import pin_date, pin_revisions
 from crossover_jax.trainer.task import Task
 
 Devices = Sequence[jax.Device]
@@ -103,10 +102,12 @@ def _choose_settings(config: Plan, cluster: Cluster, devices: Devices | None) ->
 
 
 def pin_inputs(config: Plan) -> Plan:
-    """Check a request's values, and pin what could change under the run: the commits of the Hub, and the date."""
+    """Check a request's values, and pin what could change under the run, such as a model's revision."""
     checks.check_values(config)
     check_error_decay(config)
-    return pin_date(pin_revisions(config))
+    for kinds in tasks.added_kinds():
+        config = kinds.pin(config)
+    return config
 
 
 def choose_defaults(config: Plan) -> Plan:

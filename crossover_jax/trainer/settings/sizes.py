@@ -16,8 +16,10 @@ def fill_sizes(config: Plan, *, num_hosts: int, devices_per_host: int) -> Plan:
     batch is split into the fewest micro-batches that give a device at most 2,048 tokens at a time, or a single example.
     A batch size that a preset only suggests is rounded up until the devices can share it evenly.
 
-    >>> from crossover_jax.trainer.configs import config, finetune
-    >>> config = fill_sizes(config.freeze(finetune.get_config()), num_hosts=4, devices_per_host=2)
+    >>> from crossover_jax.trainer.configs import config, default
+    >>> request = default.get_config()
+    >>> request.update(dict.fromkeys(SIZES), dataset={"name": "files", "sequence": 1024})
+    >>> config = fill_sizes(config.freeze(request), num_hosts=4, devices_per_host=2)
     >>> config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size
     (4, 32, 2, 16)
     """

@@ -1,7 +1,7 @@
 """Builds the `Task` that a config describes: its model, loss and data.
 
-`kinds.py` selects the builder: `builtin.py` for named data sets, `own.py` for a user's task, and `images/` or
-`language.py` for the files in --data.
+`kinds.py` selects the builder: `builtin.py` for the built-in data sets, `own.py` for a user's task, and an extension's
+for any other.
 """
 
 import os
@@ -12,7 +12,7 @@ from typing import Any
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.held_out import SPLIT_KEYS, describe_eval_data, make_unread_error  # noqa: F401
-from crossover_jax.trainer.tasks.kinds import FILES, Kind, get_task_kind, kind_of_model  # noqa: F401  # for callers
+from crossover_jax.trainer.tasks.kinds import FILES, Kind, added_kinds, get_task_kind  # noqa: F401  # for callers
 from crossover_jax.trainer.tasks.roles import with_roles
 
 
@@ -24,12 +24,6 @@ def make_task(config: Plan, *, with_data: bool = True) -> Task:
     With `with_data=False`, the data is not read unless building the model needs it.
     """
     return with_roles(get_task_kind(config).make(config, with_data=with_data), config)
-
-
-def looks_like_images(path: str) -> bool:
-    from crossover_jax.trainer.data.images import detection  # only --data needs the readers of images and tables
-
-    return detection.looks_like_images(path)
 
 
 def digests(task: Task) -> str:

@@ -18,7 +18,7 @@ from crossover_jax.trainer.data import acceptance, text
 from crossover_jax.trainer.task import Loss, Task, Variables
 
 with epy.lazy_imports():  # they import TFDS, which is slow
-    from crossover_jax.trainer.data import builders, named, overlap
+    from crossover_jax.trainer.data import builders, overlap
 
 PyTree = Any
 
@@ -52,18 +52,13 @@ def make_task(config: Plan, *, with_data: bool = True) -> Task:
         if train_set.whole_splits:
             overlap.check(train_set.split, eval_set.split, train_set.whole_splits, config.dataset.accept)
         return task_on(config, train_set, eval_set)
-    if config.dataset.name in data.DATASETS:
-        described = data.describe(config.dataset.name, sequence=config.dataset.sequence)
-    else:
-        described = named.describe(config.dataset, named.find(config.dataset))
+    described = data.describe(config.dataset.name, sequence=config.dataset.sequence)
     return task_on(config, described, described)
 
 
 def load_data(config: Plan) -> tuple[data.Dataset, data.Dataset]:
     """Load the config's training and evaluation splits. Raises `data.DataMissing`."""
     dataset = config.dataset
-    if dataset.name not in data.DATASETS:
-        return named.load(dataset)
     if dataset.name == "text":
         text.require_enough(dataset.data_dir, dataset.sequence, [dataset.train_split, dataset.eval_split])
         if not acceptance.accepts(dataset.accept, "bytes"):

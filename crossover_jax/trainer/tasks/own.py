@@ -103,12 +103,12 @@ def _flags_for_the_task(config: Plan) -> list[str]:
         "model.name": config.model.name != defaults.model.name,
         "dataset.name": config.dataset.name == "files",
         "dataset.eval_data": config.dataset.eval_data is not None,
-        "lora.rank": config.lora.rank is not None,
+        "lora.rank": config.get("lora.rank") is not None,
         "label_smoothing": config.label_smoothing != 0,
     }
     # `data_dir` is not checked, because launch files set it.
     for key in ("train_split", "held_out", "sequence", "columns", "encoding"):
-        differs[f"dataset.{key}"] = config.dataset[key] != defaults.dataset[key]
+        differs[f"dataset.{key}"] = config.dataset.get(key) != defaults.dataset.get(key)
     keys = [key for key in differs if differs[key] and setting(config, key).origin != "preset"]
     flags = ["--data" if key == "dataset.name" else format_flag(key) for key in keys]
     has_options = any(setting(config.model.options, name).origin != "preset" for name in config.model.options)

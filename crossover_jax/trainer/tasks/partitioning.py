@@ -4,20 +4,14 @@ import json
 import pathlib
 
 import numpy as np
-from etils import epy
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import Plan
-from crossover_jax.trainer.data.datasets import Dataset
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.split import stack_columns
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.workdir import PARTITION, rewrite, warn_on_write_error
 from crossover_jax.trainer.task import Task, by_name
-
-with epy.lazy_imports():  # only --data needs the readers of images
-    from crossover_jax.trainer.data.images import split as image_split
-
 
 CHUNK = 256  # examples that are read at once for their labels
 MAX_COUNTS = 2**24  # limit on the number of workers times the number of classes
@@ -71,7 +65,7 @@ def _read_labels(task: Task, refusal: str) -> np.ndarray:
         advice = f"name it, as in `Task(label={scalars[-1]!r})`" if scalars else "add one, and name it in `Task.label`"
         raise ValueError(f"{refusal} one class for each example, as {name!r}, but they hold {arrays}: {advice}.")
     # These data sets can give their labels without decoding any image.
-    if name == "label" and isinstance(examples, Dataset | image_split.Images):
+    if name == "label" and hasattr(examples, "labels"):
         return examples.labels()
     chunks = np.split(np.arange(len(examples)), range(CHUNK, len(examples), CHUNK))
     return np.concatenate([by_name(stack_columns(examples.read(indices, None)))[name].ravel() for indices in chunks])

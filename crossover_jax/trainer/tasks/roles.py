@@ -15,7 +15,6 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.section import recording_reads
-from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
@@ -33,7 +32,10 @@ def with_roles(task: Task, config: Plan) -> Task:
         overrides = parse_overrides(config.roles)
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         # Only a language task that is built to plan its sharding has no data.
-        batch = batch_shapes(rows, config.dataset.sequence) if task.train_data is None else task.train_data.shapes(rows)
+        if task.train_data is None:
+            batch = task.language_model.batch_shapes(rows, config.dataset.sequence)
+        else:
+            batch = task.train_data.shapes(rows)
 
     def loss(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
         return loss_terms(task.loss, variables, batch, key=key, train=True).value

@@ -9,4 +9,4 @@ from tests.trainer.conftest import (  # noqa: F401  # fixtures
     real_data_dir,
     shared_set_ups,
 )
-from tests.trainer.language.conftest import own_cache  # noqa: F401  # a fixture
+from tests.trainer.planning.conftest import own_cache  # noqa: F401  # a fixture

@@ -9,7 +9,7 @@ from crossover_jax.islands.outer import updates
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
-from tests.trainer.language import tiny
+from tests.finetuning.language import tiny
 
 pytestmark = pytest.mark.slow
 LAYOUTS = {"a": (1, 1, 1), "b": (1, 4, 4), "c": (2, 1, 2)}  # hosts, devices of each, and `inner.fsdp`

@@ -6,16 +6,17 @@ import pytest
 import safetensors.numpy
 
 from crossover_jax import trainer
+from crossover_jax.finetuning.tasks.images import pretrained
 from crossover_jax.islands.trainer.planning.fitting import fit_to_sites
 from crossover_jax.islands.trainer.planning.layout import sketch
 from crossover_jax.trainer.settings.checks import as_json, check_settings
-from crossover_jax.trainer.tasks.images import pretrained
+from tests.finetuning.images import resnets
 from tests.islands.trainer import normalized
 from tests.islands.trainer.resolving import resolved, unfitted
 from tests.islands.trainer.test_recipe import ISLAND
 from tests.islands.trainer.test_site_hours import alone, start  # noqa: F401  # a fixture
+from tests.trainer import photos
 from tests.trainer.helpers import sigterm_at
-from tests.trainer.images import photos, resnets
 
 
 @pytest.mark.parametrize(

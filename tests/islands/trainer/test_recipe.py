@@ -14,9 +14,10 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import merge_layers
 from crossover_jax.trainer.settings.stored import StoredSettings
 from experiments.islands import virtual_sites
+from tests.finetuning.planning.test_fitting import with_documents  # noqa: F401  # a fixture
 from tests.islands.trainer.resolving import resolved, settle, unfitted
 from tests.trainer.helpers import sigterm_at
-from tests.trainer.planning.test_fitting import ONE_DEVICE, with_documents  # noqa: F401  # a fixture
+from tests.trainer.planning.test_fitting import ONE_DEVICE
 from tests.trainer.slopes import make_slope_task
 
 ISLAND = ONE_DEVICE

@@ -17,6 +17,7 @@ import pytest
 from PIL import Image
 
 from crossover_jax import islands, trainer, whole
+from crossover_jax.finetuning.tasks import language
 from crossover_jax.islands import view
 from crossover_jax.islands.network import keys
 from crossover_jax.islands.network.validity import check_keys
@@ -28,9 +29,8 @@ from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes import Preemption
-from crossover_jax.trainer.tasks import language
+from tests.finetuning.language import tiny
 from tests.trainer import slopes
-from tests.trainer.language import tiny
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS
 from crossover_jax.trainer.settings.checks import config_of
-from tests.trainer.language import tiny
+from tests.finetuning.language import tiny
 
 pytestmark = pytest.mark.slow
 ROOT = pathlib.Path(__file__).parents[3]

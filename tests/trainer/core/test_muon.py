@@ -15,7 +15,7 @@ from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import RATE
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.learning_rate import B2, DECAY, choose_learning_rate
 from crossover_jax.trainer.settings.stored import StoredSettings
@@ -23,7 +23,6 @@ from crossover_jax.trainer.task import by_name
 from tests.oracles import assert_first_muon_step
 from tests.pages import ROOT, blocks
 from tests.trainer.core.test_roles import DECODER, params_of
-from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
 from tests.trainer.settings.resolving import settle
 
@@ -94,12 +93,6 @@ def test_under_gossip_the_mean_step_on_noise_is_as_long_as_allreduce_s(algorithm
     expected = last_step(algorithm="allreduce")
     np.testing.assert_allclose(last_step(algorithm=algorithm), expected, rtol=0.2)
     assert (last_step(algorithm=algorithm, **{"muon.plain": True}) < 0.5 * expected).all()
-
-
-def test_pretrained_weights_keep_the_rate_and_the_decay_of_their_config(tmp_path):
-    tiny.write("llama", tmp_path / "base")
-    config = with_defaults(model=str(tmp_path / "base"), data="chat.jsonl", lora=2)
-    assert (config[RATE], config[DECAY]) == (2e-4, 0)
 
 
 @pytest.mark.parametrize("began_with", [{}, {RATE: 0.032, DECAY: 0.03}, {B2: 0.95}], ids=str)

@@ -23,7 +23,6 @@ from crossover_jax.trainer.tasks.variables import first_variables
 from tests.cases import slow_except
 from tests.oracles import assert_first_muon_step
 from tests.trainer.helpers import sigterm_at
-from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
 from tests.trainer.run.small import train
 from tests.trainer.tasks.model_table import MODELS, RATE, TRAIN
@@ -118,22 +117,6 @@ def test_our_models_decay_the_leaves_that_they_always_did(name):
     kernels = {name: x for name, x in by_name(params_of(task)).items() if name.endswith("kernel")}
     table = {name: FILTER if x.ndim == 4 else MATRIX for name, x in kernels.items()} | {"fc/kernel": HEAD}
     assert_roles(task, DECODER if name == "decoder" else table, steps=name in ("decoder", "mlp", "resnet8"))
-    assert_decay_as_by_names(task)
-
-
-@pytest.mark.parametrize(("family", "lora"), [("llama", None), ("qwen2", 2), ("gemma3", None)])
-def test_the_families_of_the_hub(family, lora, tmp_path):
-    tiny.write(family, tmp_path / "base")
-    config = resolved(ONE_DEVICE, model=str(tmp_path / "base"), data="chat.jsonl", lora=lora)
-    task = tasks.make_task(config, with_data=False)
-    layers = [f"self_attn/{name}_proj" for name in "qkvo"] + [f"mlp/{name}_proj" for name in ("gate", "up", "down")]
-    leaves = ["lora_A", "lora_B"] if lora else ["weight"]
-    table = {f"layers/{layer}/{leaf}": ("matrix", (2,), (1,)) for layer in layers for leaf in leaves}
-    if not lora:
-        table["embed_tokens"] = TABLE
-        if not task.language_model.source.architecture.tie_word_embeddings:
-            table["lm_head"] = ("head", (1,), (0,))
-    assert_roles(task, table)
     assert_decay_as_by_names(task)
 
 

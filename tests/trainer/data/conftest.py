@@ -1,1 +1,10 @@
-from tests.trainer.documents.conftest import cache_folder, tiny  # noqa: F401  # pytest finds fixtures by name
+import os
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def cache_folder(tmp_path_factory, monkeypatch):
+    folder = tmp_path_factory.mktemp("cache")
+    monkeypatch.setenv("CROSSOVER_JAX_CACHE", os.fspath(folder))
+    return folder

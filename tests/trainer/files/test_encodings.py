@@ -6,21 +6,9 @@ import pytest
 
 from crossover_jax.trainer import data
 from crossover_jax.trainer.data import text
-from crossover_jax.trainer.data.documents import sources
 
 # `echo hello | zstd --no-check --long=N`, where the sixth byte is 8 (N - 10)
 FRAME = "28b52ffd00{:02x}31000068656c6c6f0a"
-
-
-def test_a_zstd_file_with_a_long_window_gets_the_command_that_unpacks_it(tmp_path):
-    def read(window):
-        (tmp_path / "a.zst").write_bytes(bytes.fromhex(FRAME.format(8 * (window - 10))))
-        return b"".join(sources.read_bytes(tmp_path / "a.zst", lambda _: None))
-
-    assert read(27) == b"hello\n"
-    for window in (28, 31):
-        with pytest.raises(ValueError, match="`zstd -d --long=31`"):
-            read(window)
 
 
 def test_an_object_that_the_bucket_would_decompress_is_refused_only_if_it_is_needed(bucket, tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from tests.trainer.launchers import (
     Pod,
     extract_train_arguments,

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from crossover_jax.trainer.settings import fitting
-from tests.trainer.planning.test_fitting import ONE_DEVICE, unfitted, with_documents  # noqa: F401
+from tests.trainer.planning.test_fitting import ONE_DEVICE, unfitted
 
 ADVICE = r"WARNING: [\d,]+ \w+ are too few for (\d+) ([\w ]+)s: .* (\d+) \2s? would do"
 
@@ -13,21 +13,6 @@ ADVICE = r"WARNING: [\d,]+ \w+ are too few for (\d+) ([\w ]+)s: .* (\d+) \2s? wo
 def cluster_of(num_devices):
     devices_per_host = min(num_devices, 8)
     return ONE_DEVICE._replace(num_hosts=num_devices // devices_per_host, devices_per_host=devices_per_host)
-
-
-@pytest.mark.parametrize(("num_devices", "epochs"), [(64, 5), (256, 17)])
-def test_a_thousand_chats_are_too_few_for_the_launch_files_devices(num_devices, epochs, with_documents, capsys):  # noqa: F811
-    keys = with_documents([60] * 1050) | {"simulate": "no"}  # one row each, of which 5 % are held out
-
-    def fitted_epochs(count):
-        return fitting.fit_to_text(unfitted(cluster_of(count), **keys), cluster_of(count)).epochs
-
-    assert fitted_epochs(num_devices) == epochs
-    [(given, part, advised)] = re.findall(ADVICE, capsys.readouterr().out)
-    assert (int(given), part) == (num_devices, "device")
-    assert fitted_epochs(int(advised)) <= 3
-    assert "WARNING" not in capsys.readouterr().out
-    assert fitted_epochs(2 * int(advised)) > 3
 
 
 @pytest.mark.parametrize(

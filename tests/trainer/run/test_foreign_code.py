@@ -1,6 +1,5 @@
 """No file of a stranger's folder, run or data set runs unless it is named or trusted. Ours leave a marker."""
 
-import io
 import json
 import os
 import pathlib
@@ -12,20 +11,16 @@ import types
 import jax
 import numpy as np
 import pytest
-from PIL import Image
 
 from crossover_jax import trainer
-from crossover_jax.sweeps import slots
 from crossover_jax.topology import files
 from crossover_jax.trainer import evaluation, user_code
 from crossover_jax.trainer.cli import train
-from crossover_jax.trainer.data import augment, builders, datasets, images, named
-from crossover_jax.trainer.data.documents import parallel
+from crossover_jax.trainer.data import datasets
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.preflight import preflight
 from crossover_jax.trainer.processes.join import require_whole_tpu_slice
-from tests.trainer.images.test_prepared import prepare
 from tests.trainer.run import small
 
 LINE = "tests.trainer.line:make_task"
@@ -150,7 +145,7 @@ def test_a_project_leaves_the_path_with_its_guard(trained, plant):
     import_optional()
 
 
-def test_no_child_process_imports_from_a_project_or_the_current_folder(plant, monkeypatch):
+def check_child_process(start, plant, monkeypatch):
     plant("sitecustomize.py", "jax.py")
     user_code.add_to_path(os.getcwd())
     started = []
@@ -160,46 +155,17 @@ def test_no_child_process_imports_from_a_project_or_the_current_folder(plant, mo
         patch.setitem(require_whole_tpu_slice.__globals__, "TPUS", ["."])
         patch.setattr("jax.distributed.is_initialized", lambda: False)
         patch.setenv("JAX_PLATFORMS", "")
-        patch.setattr(slots, "has_only_cpus", lambda: False)
         patch.setattr("jax.config", types.SimpleNamespace(values={"jax_platforms": "tpu"}))
-        for start in (lambda: parallel._Process("encoder"), slots._find_devices, require_whole_tpu_slice):
-            with pytest.raises(ZeroDivisionError):
-                start()
+        with pytest.raises(ZeroDivisionError):
+            start()
     for command, options in started:  # with their flags and environment, but a program that starts nothing
         flags = [word for word in command if word == "-P"]
         program = "import importlib.util as u, os; assert not u.find_spec('jax').origin.startswith(os.getcwd())"
         subprocess.run([command[0], *flags, "-c", program], env=options.get("env"), check=True)
 
 
-def test_a_data_set_names_no_module(plant, tmp_path):
-    folder = prepare(tmp_path, {"train": 3})
-    for file in folder.glob("*.json"):
-        file.write_text(file.read_text().replace("tensorflow_datasets.core.features.image_feature.", "theirs."))
-    plant("theirs.py")
-    user_code.add_to_path(os.getcwd())  # as for the user's own config file
-    for start in (
-        lambda: images.load(folder, None, held_out=0.25),
-        lambda: builders.find("pets", tmp_path),
-        lambda: builders.convert.convert("pets", tmp_path, tmp_path / "new"),
-    ):
-        with pytest.raises(ValueError, match=r"features of TFDS itself, got theirs\.Image"):
-            start()
-
-
-def test_an_image_is_no_program_for_ghostscript(monkeypatch):
-    Image.new("RGB", (8, 8)).save(file := io.BytesIO(), "EPS")
-    monkeypatch.setattr("PIL.EpsImagePlugin.Ghostscript", lambda *_, **__: pytest.fail("it would run"))
-
-    class Records(list):
-        name_of = str
-
-        def read(self, _):
-            return io.BytesIO(file.getvalue()), 0
-
-    with pytest.raises(ValueError, match="must be a labelled image"):
-        named._decode_records(Records([0]), (8, 8, 3))
-    with pytest.raises(OSError, match="cannot identify"):
-        augment.central_crop(file.getvalue(), size=(4, 4))
+def test_no_child_process_imports_from_a_project_or_the_current_folder(plant, monkeypatch):
+    check_child_process(require_whole_tpu_slice, plant, monkeypatch)
 
 
 def test_arrays_and_yaml_hold_no_objects(tmp_path):

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
-from crossover_jax.trainer import evaluation, export, generate, processes
+from crossover_jax.trainer import evaluation, export, processes
 from crossover_jax.trainer.cli import train
 from crossover_jax.trainer.reporting import curves
 from tests.released.make import by_plain_orbax
@@ -65,8 +65,6 @@ def test_a_task_is_imported_only_if_it_is_named_trusted_or_trained_with(tmp_path
     moved_run(tmp_path, monkeypatch)
     refusal = r"`--trust_code` must be given.*model/task\.py"
     capsys.readouterr()
-    with pytest.raises(ValueError, match="which is another run"):
-        generate.load("model")
     export.main(["model", "without"])
     with pytest.raises(ValueError, match=refusal):
         export.export("model", "evaluated", evaluate="yes")

@@ -12,8 +12,7 @@ import pytest
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.project import describe_project, find_folder
-from tests.trainer import line
-from tests.trainer.images import photos
+from tests.trainer import line, photos
 from tests.trainer.run.test_stored_command import run_command
 from tests.trainer.test_evaluation import run_eval
 

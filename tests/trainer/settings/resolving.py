@@ -9,7 +9,7 @@ from PIL import Image
 from crossover_jax.commands import training
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings import search
 from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.origins import origins_text

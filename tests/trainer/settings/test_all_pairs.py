@@ -11,7 +11,7 @@ from crossover_jax.trainer.checkpoints.resume import Resume, check_config
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.stored import NEW_RUN, read_stored_settings
 from tests.trainer import line

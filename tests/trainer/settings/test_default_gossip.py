@@ -5,7 +5,7 @@ import pytest
 from crossover_jax.trainer import load_config
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings import gossip
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings

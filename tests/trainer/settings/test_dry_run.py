@@ -10,7 +10,7 @@ import yaml
 from crossover_jax import trainer
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import make_request

@@ -13,14 +13,13 @@ from crossover_jax.trainer import load_config, tasks
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs.config import given_values, set_basis
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.effects import _describe_choices, announce_run, check_unread, report_settings
 from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.variables import first_variables
-from tests.trainer import line
-from tests.trainer.images import photos
+from tests.trainer import line, photos
 from tests.trainer.settings.resolving import resolve_for_hosts, settle
 
 

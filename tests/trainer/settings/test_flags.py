@@ -6,14 +6,10 @@ import pytest
 import yaml
 
 from crossover_jax.commands import training
-from crossover_jax.commands.foreign_flags import FOREIGN_KEYS
-from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer.cli import train
 from crossover_jax.trainer.cli.parsing import read_command_line
-from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
 from crossover_jax.trainer.launch import shrinking
 from crossover_jax.trainer.launch.job import Job
-from crossover_jax.trainer.settings.flags import find_key
 from crossover_jax.trainer.settings.origins import origins_text
 from tests.trainer.settings.resolving import parse_command, parse_request
 
@@ -82,14 +78,6 @@ def test_a_stored_run_keeps_its_recipe(start):
     stored = record_settings(start)
     pathlib.Path("origins.json").write_text(stored)
     assert record_settings("--dataset=cifar10 --workdir=.") == stored
-
-
-def test_the_table_has_the_keys_and_defaults_of_the_config():
-    config = parse_command()
-    for name, flag in PLAIN_FLAGS.items():
-        assert flag.default in (None, config[find_key(name, config)]), name
-    assert {name: PLAIN_FLAGS[f"--{name}"].keys[0] for name in SHORT} == SHORT
-    assert set(FOREIGN_KEYS.values()) <= set(DEFAULTS)
 
 
 def test_a_change_is_allowed_by_the_name_of_its_flag():

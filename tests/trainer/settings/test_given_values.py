@@ -1,6 +1,5 @@
 """What a user gives reaches the run as it was given, or is refused or named."""
 
-import json
 import pathlib
 from functools import partial
 
@@ -14,14 +13,12 @@ from crossover_jax import trainer
 from crossover_jax.trainer import load_config
 from crossover_jax.trainer.checkpoints.resume import check_config
 from crossover_jax.trainer.configs.config import given_values
-from crossover_jax.trainer.data.images.loading import parse_classes
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.stored import StoredSettings
-from tests.trainer import hub_server, line
+from tests.trainer import line
 from tests.trainer.settings.resolving import get_stable_values, resolve_for_hosts, store
 
-hub = hub_server.hub
 FINETUNE = {"model": "llama", "data": "chat.jsonl"}
 SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, "simulate": "yes", "log_every": 1}
 
@@ -41,35 +38,6 @@ SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, 
 def test_adam_has_the_same_hyperparameters_whoever_names_it(keys, expected):
     config = resolve_for_hosts(load_config(**keys))
     assert (config.optimizer, config[config.optimizer].b2, config[config.optimizer].weight_decay) == expected
-
-
-def test_a_run_s_commit_holds_only_for_its_model(hub):
-    first = hub.publish("me/base", pathlib.Path("llama"))
-    pathlib.Path("run.json").write_text(
-        json.dumps(as_json(resolve_for_hosts(load_config(model="me/base", data="a.jsonl"))))
-    )
-    pathlib.Path("llama/notes.txt").write_text("a change")
-    second = hub.publish("me/base", pathlib.Path("llama"))
-    other = hub.publish("me/other", pathlib.Path("llama"))
-    assert first != second
-    for model, commit in {"me/base": first, f"me/base@{second}": second, "me/other": other}.items():
-        assert resolve_for_hosts(load_config("run.json", model=model)).model.revision == commit
-    with pytest.raises(ValueError, match="leave one of the two revisions out"):
-        resolve_for_hosts(load_config(model=f"me/base@{second}", data="a.jsonl", **{"model.revision": first}))
-
-
-def test_python_s_values_are_not_parsed():
-    options = {"a": "no", "b": "1234", "c": "None", "d": (1, "2"), "e": {"f": "on"}, "g": None, "h": 1e-4}
-    classes = ["tench, Tinca tinca", "goldfish"]
-    config = load_config(data="photos", algorithm_options=options, dataset={"classes": classes})
-    assert config.algorithm_options.to_dict() == options
-    assert list(parse_classes(config.dataset.classes)) == classes
-    pathlib.Path("a.json").write_text(json.dumps(as_json(config)))
-    pathlib.Path("a.yaml").write_text(
-        "algorithm_options: {a: 'no', b: '1234', c: 'None', d: [1, '2'], e: {f: 'on'}, g: null, h: 1e-4}"
-    )
-    for name in ("a.json", "a.yaml"):
-        assert load_config(name).algorithm_options.to_dict() == options
 
 
 @pytest.mark.parametrize("value", [jnp.bfloat16, optax.constant_schedule(1.0), np.ones(2), {1}, [b"a"]], ids=type)

@@ -8,7 +8,7 @@ import jax
 import pytest
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import language_task, load_config
+from crossover_jax.trainer import load_config
 from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.settings import link, resolve
@@ -92,13 +92,6 @@ def test_a_plan_is_frozen_and_a_task_gets_a_config_of_its_own():
     assert (plan.seed, as_json(config)) == (0, before)
     with pytest.raises(AttributeError, match=r"`config\.schedule\.warmup` is frozen"):
         plan.schedule.warmup = 0.5
-
-
-def test_a_language_task_takes_a_config_as_the_trainer_would(tmp_path, monkeypatch):
-    monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
-    pathlib.Path("book.txt").write_text("\n".join(map(str, range(3000))))
-    config = load_config(model="decoder", data="book.txt")  # its preset names a split that this file lacks
-    assert language_task(config).eval_data.digest == settle(config, ONE_DEVICE).task.eval_data.digest
 
 
 def test_a_flag_passes_the_modules_of_the_design_once_and_in_their_order():

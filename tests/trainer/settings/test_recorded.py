@@ -10,7 +10,7 @@ import pytest
 from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.models.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.stored import read_stored_settings
 from tests.cases import slow_except
@@ -31,7 +31,7 @@ def resolve_case(case, *flags, settle=settle):
     if name in COMMANDS:
         unpack_archive(make.HERE / f"{name}.tar.xz", ".")
         pathlib.Path("experiments").symlink_to(ROOT / "experiments")
-        pathlib.Path("configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
+        pathlib.Path("configs").symlink_to(ROOT / "crossover_jax/finetuning/configs")
         if words == ["resumed"]:
             run = pathlib.Path("run")
             record = checkpoints.load_record(run, checkpoints.steps(run)[-1])._replace(provenance={})

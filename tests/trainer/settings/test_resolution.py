@@ -15,6 +15,7 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.settings.effects import find_ignored_settings
 from tests.cases import slow_except
+from tests.missing_extension import IS_MISSING
 from tests.trainer.settings.resolving import get_stable_values, parse_command, resolve_for_hosts, store
 
 STARTS = [
@@ -28,6 +29,7 @@ STARTS = [
     {"model": "llama", "data": "chat.jsonl", "lora": 4},
     {"config": "decoder"},
 ]
+USABLE = [start for start in STARTS if not (IS_MISSING and "model" in start)]
 TEXTS = {
     "algorithm": list(ALGORITHMS),
     "gossip.topology": ["torus", "graph.csv"],
@@ -53,7 +55,7 @@ def draw(key, rng):
 
 def case_for(key, rng):
     """A command, which mostly chooses the group of `key`, and a value for that key."""
-    start = dict(rng.choice(STARTS[:3] if key in CHOOSE_THE_PRESET else STARTS))
+    start = dict(rng.choice(STARTS[:3] if key in CHOOSE_THE_PRESET else USABLE))
     for reader in KEYS[key].read_by:
         if reader.cause in ("algorithm", "optimizer", "schedule.decay") and "." in key and rng.random() < 0.8:
             start[reader.cause] = key.split(".")[-2]
@@ -166,8 +168,9 @@ def test_a_run_s_config_stands_for_its_command_also_on_other_hosts(first, flag):
 
 
 def test_an_edit_of_a_run_s_config_is_the_user_s():
-    store(load_config(**STARTS[6]))
+    start = {"model": "llama", "data": "chat.jsonl"}
+    store(load_config(**start))
     path = pathlib.Path("config.json")
     edits = {"batch_size": 64, "gossip_adamw.b2": 0.9, "algorithm": "allreduce"}
     path.write_text(json.dumps(json.loads(path.read_text()) | edits))
-    assert get_stable_values(load_config(path)) == get_stable_values(load_config(**STARTS[6], **edits))
+    assert get_stable_values(load_config(path)) == get_stable_values(load_config(**start, **edits))

@@ -22,7 +22,7 @@ from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.models.target import planning
 from crossover_jax.trainer.settings import checks, effects, optimizer, stored
 from crossover_jax.trainer.settings.layout import KEYS, describe_sizes, recompute_if_short
 from crossover_jax.trainer.settings.learning_rate import choose_learning_rate, with_muon_defaults

@@ -1,0 +1,1 @@
+"""Builds the tasks: next-token prediction in `language.py`, and classification in `images/`."""

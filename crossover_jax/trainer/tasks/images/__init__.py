@@ -1,5 +1,0 @@
-"""Image classification on a user's own data: `crossover-jax train --model=... --data=photos`."""
-
-# ruff: noqa: F401  # imported for callers
-
-from crossover_jax.trainer.tasks.images.prediction import classify

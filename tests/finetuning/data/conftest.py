@@ -1,0 +1,1 @@
+from tests.finetuning.documents.conftest import cache_folder, tiny  # noqa: F401  # pytest finds fixtures by name

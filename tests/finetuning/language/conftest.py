@@ -1,0 +1,1 @@
+from tests.trainer.planning.conftest import own_cache  # noqa: F401  # a fixture
