@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from crossover_jax._base.extensions import INSTALLED
+from crossover_jax.__main__ import COMMANDS
+from crossover_jax._base.extensions import EXTENSIONS, INSTALLED
 
 ROOT = pathlib.Path(__file__).parents[1]
 ALLOWED = {  # which other folders each folder of the library may import
@@ -59,6 +60,7 @@ def part_of(path):
 
 PACKAGE = ROOT / "crossover_jax"
 ISLANDS = PACKAGE / "islands"
+ON_THE_TRAINER = ("sweeps", "finetuning")  # the extensions that have no library
 TABLE = PACKAGE / "_base" / "extensions.py"
 ABOVE_LIBRARY = {  # the other folders of the islands, and what they may import besides their library and its layers
     "commands": {"commands", "islands.commands"},
@@ -73,8 +75,9 @@ def upper_folder(path):
     return next((name for name in ABOVE_LIBRARY if path.is_relative_to(ISLANDS / name)), None)
 
 
-SOURCES = [p for p in FILES if part_of(p) not in ("__init__", "trainer") and not upper_folder(p)]
+SOURCES = [p for p in FILES if part_of(p) not in ("__init__", "trainer", *ON_THE_TRAINER) and not upper_folder(p)]
 WITHOUT_EXTRAS = [*SOURCES, *(p for p in FILES if upper_folder(p) == "commands")]
+WITHOUT_EXTRAS += [extension.folder / extension.commands for extension in INSTALLED]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
@@ -176,12 +179,11 @@ def test_only_a_node_and_its_parts_assign_to_their_attributes():
 # The trainer, and what lies above it
 
 TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
-    {"__init__", "limits", "quoting", "task", "user_code"},
+    {"__init__", "added_modules", "limits", "quoting", "task", "user_code"},
     {"processes", "models", "configs"},
     {"hardware", "files"},
-    {"huggingface"},
     {"data"},
-    {"settings.request"},  # `language_task` takes a config too
+    {"settings.request"},  # a task's maker may be given a config
     {"tasks"},
     {"core"},
     {"settings"},
@@ -191,7 +193,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"loop"},
     {
         "planning",
-        "sweep",
         *(f"settings.{name}" for name in ("layout", "gossip", "search", "fitting", "resolve")),
     },
     {
@@ -200,7 +201,6 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
         "evaluation",
         "export",
         "exported_model",
-        "generate",
         "preflight",
         "launch",
         "cli",
@@ -249,6 +249,7 @@ def test_settings_are_chosen_in_one_folder():
     writers = {f"crossover_jax.trainer.configs.config.{name}" for name in names}
     writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
     choosing = ("trainer.settings.", "islands.trainer.fitted", "islands.trainer.planning.")
+    choosing += ("finetuning.revisions", "finetuning.configs.")
     choosing = tuple(f"crossover_jax.{name}" for name in choosing)
     assert {module for module in writing if not module.startswith(choosing)} == {
         "crossover_jax.trainer.configs.default",
@@ -261,7 +262,8 @@ def test_no_later_function_writes_to_the_config_that_it_is_given():
     for module, path in PATHS.items():
         # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
         if re.match(
-            r"crossover_jax\.(islands\.)?trainer\.(?!settings\.|configs|huggingface|checkpoints\.stored_run)", module
+            r"crossover_jax\.(sweeps|finetuning|(islands\.)?trainer)\.(?!settings\.|configs|hugging|.*\.stored_run)",
+            module,
         ):
             for function in path.read_text().split("def ")[1:]:
                 if match := write.search(function):
@@ -285,21 +287,44 @@ def test_no_module_imports_itself_by_way_of_others():
 
 # The core and its extensions
 
-CORE = [path for path in FILES if not path.is_relative_to(ISLANDS)]
+FOLDERS = [extension.folder.name for extension in EXTENSIONS]
+# By which a file would speak of an extension.
+NAMES = {"islands": "island", "sweeps": "sweep", "finetuning": r"hugging ?face|(?<![a-z])lora(?![a-z])"}
+STILL_NAMED_IN = {  # besides the table and the migrations
+    "islands": set(),
+    "sweeps": {"trainer/configs/refusals.py", "trainer/configs/section.py"},  # a cell has the flags of other arms
+    "finetuning": {
+        # The flags --lora and --merge, the arguments of the same names, and the help of --model and of `export`.
+        *("commands/foreign_flags.py", "commands/plain_flags.py", "commands/tools.py", "trainer/configs/keys.py"),
+        *("trainer/export.py", "trainer/settings/loading.py", "trainer/tasks/own.py"),
+        # They pass on the Hub's token and cache.
+        *(f"trainer/launch/templates/{name}" for name in ("Dockerfile", "by_hand.sh", "openmpi.sh", "tpu_pod.sh")),
+        *(f"trainer/launch/templates/{name}.yaml" for name in ("indexed_job", "jobset", "jobset_tpu")),
+        *("trainer/launch/templates/slurm.sbatch", "trainer/launch/constraints.txt"),
+        # These mean the adapters of a user's own model, or the package `datasets`.
+        *("_jaxpr/roles.py", "_jaxpr/weight_flow.py", "algorithms/presets.py", "algorithms/transforms.py"),
+        *("exchange/mixing.py", "trainer/settings/task_summary.py", "trainer/tasks/nnx.py"),
+        *(f"trainer/data/{name}.py" for name in ("containers", "examples", "pipelines", "split_names")),
+    },
+}
 
 
-def test_the_core_imports_no_extension_not_even_lazily():
-    """`imports` reads whole files. An import by a string would have to name the islands, which the next test finds."""
-    for path in CORE:
-        assert not [name for name in imports(path) if name.startswith("crossover_jax.islands")], path
+def test_only_an_extension_imports_itself_even_lazily():
+    """`imports` reads whole files. An import by a string would have to spell the extension's package."""
+    for path in FILES:
+        for folder in set(FOLDERS) - {part_of(path)}:
+            assert not [name for name in imports(path) if name.split(".")[:2] == ["crossover_jax", folder]], path
+            assert path == TABLE or f"crossover_jax.{folder}" not in path.read_text(), path
         relative = [node for node in ast.walk(ast.parse(path.read_text())) if getattr(node, "level", 0)]
         assert not relative, f"{path} has a relative import, which these tests cannot follow"
 
 
-def test_no_file_of_the_core_names_islands_but_the_table_and_the_migrations():
+@pytest.mark.parametrize("folder", FOLDERS)
+def test_no_further_file_of_the_core_names_an_extension(folder):
     files = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    core = [path for path in files if part_of(path) not in ("islands", "migrations")]
-    assert [path for path in core if b"island" in path.name.encode() + path.read_bytes().lower()] == [TABLE]
+    core = [path for path in files if part_of(path) not in (*FOLDERS, "migrations") and path != TABLE]
+    naming = [path for path in core if re.search(NAMES[folder], f"{path.name} {path.read_text()}", re.IGNORECASE)]
+    assert {path.relative_to(PACKAGE).as_posix() for path in naming} == STILL_NAMED_IN[folder]
 
 
 def test_the_islands_library_and_upper_folders_import_only_what_they_may():
@@ -315,9 +340,13 @@ def test_the_islands_library_and_upper_folders_import_only_what_they_may():
 
 def test_the_table_s_entry_points_exist_and_its_declarations_import_only_the_core():
     for extension in INSTALLED:
-        entries = extension.read(extension.commands).ENTRIES
-        for name in (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries)):
+        entries = extension.read(extension.commands).entries({command.name: command for command in COMMANDS})
+        points = (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries))
+        assert set(extension.modules.values()) <= PATHS.keys()
+        for name in filter(None, (*points, extension.kinds)):
             module, _, function = name.partition(":")
             assert re.search(rf"^(def {function}\(|{function} = )", PATHS[module].read_text(), re.MULTILINE), name
-        for path in (extension.commands, extension.keys):
-            assert not [name for name in imports(extension.folder / path) if "islands" in name.split(".")], path
+        for path in filter(None, (extension.commands, extension.keys)):
+            assert not [
+                name for name in imports(extension.folder / path) if extension.folder.name in name.split(".")
+            ], path
