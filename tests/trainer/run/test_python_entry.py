@@ -76,9 +76,9 @@ app.run(main)
 
 def test_train_and_export_are_functions_and_the_modules_of_their_paths():
     for name in ("train", "export"):
-        function = getattr(trainer, name)
-        assert function is sys.modules[f"crossover_jax.trainer.{name}"]
-        assert inspect.signature(function) == inspect.signature(getattr(function, name))
+        assert getattr(trainer, name) is sys.modules[f"crossover_jax.trainer.{name}"]
+    assert inspect.signature(trainer.train) == inspect.signature(trainer.train.train)
+    assert [*inspect.signature(trainer.export).parameters][:3] == ["workdir", "out", "task"]  # an extension adds more
 
 
 @pytest.mark.parametrize(
