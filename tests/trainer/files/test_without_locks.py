@@ -58,6 +58,7 @@ def overtaken(work, owner, name, monkeypatch):
     return results
 
 
+@pytest.mark.usefixtures("_bad_flock")
 class TestTwoWriters:
     def test_a_prepared_data_set(self, tmp_path, monkeypatch):
         images, labels, *_ = write_idx(tmp_path, "mnist", monkeypatch)
