@@ -6,8 +6,6 @@ import re
 
 import pytest
 
-from tests.released import make
-
 ROOT = pathlib.Path(__file__).parents[1]
 IS_MISSING = not (ROOT / "crossover_jax" / "finetuning" / "__init__.py").exists()
 NEEDS_IT = re.compile(
@@ -25,6 +23,8 @@ def pytest_collection_modifyitems(items):
 
 def text_of(item):
     """Return a test's body and its case, with the command of the stored run that the case names."""
+    from tests.released import make  # it needs the trainer, which the library's tests do without
+
     case = item.callspec.params if hasattr(item, "callspec") else {}
     commands = [command for name, command in make.ON_FILES.items() if re.search(rf"{name}[' ]", str(case))]
     source = inspect.getsource(item.function)

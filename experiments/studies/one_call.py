@@ -37,6 +37,7 @@ ARMS: dict[str, tuple[Callable[..., optax.GradientTransformation], tuple[int, ..
     "crossover_adamw(stream=4)": (functools.partial(cj.crossover_adamw, stream=4, **ADAMW), (8,), "optax.adamw"),
     "optax.contrib.muon": (functools.partial(optax.contrib.muon, **MUON), (1,), None),
     "crossover_muon": (functools.partial(cj.crossover_muon, **MUON), (8, 32), "optax.contrib.muon"),
+    "crossover_muon(rank=12)": (functools.partial(cj.crossover_muon, rank=12, **MUON), (32,), "optax.contrib.muon"),
 }
 Losses = dict[tuple[str, int], np.ndarray]
 
