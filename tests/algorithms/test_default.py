@@ -100,7 +100,8 @@ def test_after_a_shock_the_mean_is_kept_and_workers_agree_again(form, shock, ste
     run = Run(form).train(steps_before, scale)
     run.set_weights(jax.tree.map(lambda x: SHOCKS[shock](x, run.rng), run.weights))
     run.train(5, scale).check(spread=np.inf)  # while codes wrap around
-    run.train(120, scale).check(spread=6e-3)
+    # A stream sees a single element less often, and the grid shrinks in between.
+    run.train(400 if "stream" in FORMS[form][1] else 120, scale).check(spread=6e-3)
 
 
 @pytest.mark.parametrize("form", ["eight", "five", "blocking six"])
