@@ -128,6 +128,7 @@ def test_a_save_that_outlasts_the_time_limit_requeues_and_scancel_does_not(slurm
     )
 
 
+@pytest.mark.tools
 def test_the_manuals_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, data_dir):
     """Its words run in a clone whose .venv has this interpreter, and a pip that installs nothing.
 
