@@ -21,6 +21,7 @@ from crossover_jax.trainer.cli import train as train_command
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.classifier import make_evaluate
+from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.schedules import make_schedule
 from crossover_jax.trainer.core.step import Diverged, TrainState
@@ -185,7 +186,7 @@ def test_every_algorithm_sends_so_many_bytes(name, config):
     build = lambda: models.build("mlp", num_classes=10, image_shape=(28, 28, 1), seed=0, hidden=(32,))[1]
     params = jax.eval_shape(build)
     algorithm = make_algorithm(config, make_optimizer(config, STEPS), params)
-    assert program.wire_bytes_per_step(algorithm, params, config) == pytest.approx(WIRE_BYTES[name]())
+    assert wire_bytes_per_step(algorithm, params, config) == pytest.approx(WIRE_BYTES[name]())
 
 
 # In this order: no exchange, averaged gradients, segments by channels, the whole model by a switch.

@@ -262,16 +262,17 @@ class Checkpoints:
             began = time.monotonic()  # after the checksums, which a first save has to compile
             record["omitted"] = omissions.omitted_leaves(parse_record(record), self._last_record, _count_bytes(state))
             record["digest"] = record_digest(record)
+            parsed = parse_record(record)
             saved = replicas.deduplicate(omissions.drop_leaves(state, record["omitted"]), record[replicas.KEY])
-            if not parse_record(record).has_state:
+            if not parsed.has_state:
                 num_folders = 1 if self._hosts is None else jax.process_count()
                 costs.warn_of_small_disk(self._workdir, _count_bytes(state) // num_folders, self._keep)
             if self._hosts is not None:
                 writer = parts.Writer(pathlib.Path(self._plain_workdir), record, saved, mean)
-                return _StartedWrite(writer, parse_record(record), _count_bytes(saved), began)
+                return _StartedWrite(writer, parsed, _count_bytes(saved), began)
             saved = omissions.replace_empty_leaves(saved)
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
-            if parse_record(record).has_state:
+            if parsed.has_state:
                 items["state"] = ocp.args.PyTreeSave(
                     _fetch_small_leaves(saved), save_args=costs.chunked_save_args(saved)
                 )
@@ -290,7 +291,7 @@ class Checkpoints:
             )
             path = f"{self._plain_workdir}/{folders.FOLDER}/{record['step']}"
             checkpointer.save(path, args=ocp.args.Composite(**items))
-        return _StartedWrite(checkpointer, parse_record(record), _count_bytes(saved), began)
+        return _StartedWrite(checkpointer, parsed, _count_bytes(saved), began)
 
     def _finish(self, begun: Future, best: Best | None) -> _FinishedWrite:
         """Wait until orbax has written the checkpoint, and then delete old ones."""

@@ -22,7 +22,6 @@ from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import make_algorithm, make_overlapped_allreduce
 from crossover_jax.trainer.core.evaluate import batch_axes
-from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noqa: F401  # for callers
 from crossover_jax.trainer.core.initialization import initialize_if_small
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step

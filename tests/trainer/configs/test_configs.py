@@ -16,7 +16,8 @@ from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import data, preflight, train
 from crossover_jax.trainer.configs import cifar10_resnet, fashion_mnist
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.core.program import make_program, place_workers, wire_bytes_per_step
+from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
+from crossover_jax.trainer.core.program import make_program, place_workers
 from crossover_jax.trainer.settings.checks import check_settings
 from experiments.configs import fashion_mnist_study
 from experiments.studies import study as study_module

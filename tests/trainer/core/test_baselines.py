@@ -12,8 +12,9 @@ import crossover_jax as cj
 from crossover_jax.trainer import data
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.core import baselines
+from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.optimizers import make_optimizer, scale_by_oracle_adam
-from crossover_jax.trainer.core.program import make_program, wire_bytes_per_step
+from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.settings.checks import check_settings
 from tests.oracles import mix_by_matrices
 from tests.trainer.helpers import override_config

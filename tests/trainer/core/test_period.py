@@ -6,8 +6,8 @@ import pytest
 
 from crossover_jax.trainer import train
 from crossover_jax.trainer.core.algorithms import make_algorithm
+from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import wire_bytes_per_step
 from crossover_jax.trainer.settings.checks import check_settings
 from tests.trainer.helpers import override_config, small_config
 

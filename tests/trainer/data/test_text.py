@@ -18,8 +18,9 @@ from crossover_jax.trainer import checkpoints, data, models, train
 from crossover_jax.trainer.configs import lm, lm_1m
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.evaluate import Evaluator
+from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import make_program, wire_bytes_per_step
+from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.core.schedules import make_schedule
 from crossover_jax.trainer.data import corpora, prepare, sources
 from crossover_jax.trainer.reporting import curves
