@@ -3,7 +3,8 @@
 import os
 import pathlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from decent_dp.ddp import DecentralizedDataParallel
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.model_averaging import averagers, utils
 
-from benchmarks.race.runs import Result, Run, host_main, step_seconds
+from benchmarks.race.runs import MUON, Result, Run, host_main, step_seconds
 
 QKV = ("query", "key", "value")
 
@@ -58,6 +59,34 @@ def rms_norm(x: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return F.rms_norm(x, scale.shape, scale, eps=1e-6)
 
 
+class Combined(torch.optim.Optimizer):
+    """Steps several optimizers as one, which is what a schedule and Decent-DP take."""
+
+    def __init__(self, parts: Sequence[torch.optim.Optimizer]):
+        super().__init__([group for part in parts for group in part.param_groups], {})
+        self.parts = parts
+
+    def step(self, closure: Any = None) -> Any:
+        for part in self.parts:
+            part.step(closure)
+
+
+def make_optimizer(
+    run: Run, inputs: Mapping[str, np.ndarray], named: Iterable[tuple[str, torch.Tensor]]
+) -> torch.optim.Optimizer:
+    """Build AdamW, or like the trainer Muon for the layers' matrices and AdamW for the rest."""
+    decay = MUON["muon.weight_decay"] if run.has_muon else inputs["weight_decay"].item()
+    params = dict(named)
+    matrices = [name for name, x in params.items() if run.has_muon and "layers." in name and x.ndim == 2]
+    hidden = [params.pop(name) for name in matrices]
+    groups = [{"params": [x for x in params.values() if x.ndim == n], "weight_decay": decay * (n == 2)} for n in (1, 2)]
+    adamw = torch.optim.AdamW(groups, lr=run.learning_rate, betas=tuple(inputs["betas"].tolist()), fused=True)
+    if not hidden:
+        return adamw
+    muon = torch.optim.Muon(hidden, lr=run.learning_rate, weight_decay=decay, adjust_lr_fn="match_rms_adamw")
+    return Combined([muon, adamw])
+
+
 def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None) -> torch.nn.Module:
     """Average gradients in float16, or by PowerSGD of this rank, with error feedback and warm start."""
     wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
@@ -80,46 +109,40 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
     inputs = dict(np.load(folder / "inputs.npz"))
     rates, clip_norm = inputs["schedule"].tolist(), inputs["clip_norm"].item()
 
-    def make_optimizer(named: Iterable[tuple[str, torch.Tensor]]) -> torch.optim.Optimizer:
-        decay = inputs["weight_decay"].item()
-        params = [x for _, x in named]
-        groups = [{"params": [x for x in params if x.ndim == n], "weight_decay": decay * (n == 2)} for n in (1, 2)]
-        return torch.optim.AdamW(groups, lr=run.learning_rate, betas=tuple(inputs["betas"].tolist()), fused=True)
-
     def make_schedule(optimizer: torch.optim.Optimizer) -> Any:
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rates[min(step, run.steps - 1)])
 
     model = wrapped = Decoder(inputs)
-    if run.arm == "decent":  # it clips and steps by itself, during the backward pass
+    if run.method == "decent":  # it clips and steps by itself, during the backward pass
         wrapped = DecentralizedDataParallel(
             model,
-            make_optimizer,
+            partial(make_optimizer, run, inputs),
             make_schedule,
             topology="one-peer-exp",
             grad_clip_norm=clip_norm,
             bucket_size_in_mb=run.options["bucket_mb"],
         )
     else:
-        optimizer = make_optimizer(model.named_parameters())
+        optimizer = make_optimizer(run, inputs, model.named_parameters())
         schedule = make_schedule(optimizer)
-        if run.arm == "local_sgd":
+        if run.method == "local_sgd":
             averager = averagers.PeriodicModelAverager(run.options["period"], warmup_steps=run.options["period"] - 1)
-        elif run.arm != "alone_torch":
+        elif run.method != "alone_torch":
             wrapped = with_ddp(model, **run.options)
     ends = []
     for tokens, labels in torch.tensor(inputs["batches"][:, :, host]).long():
         wrapped(tokens, labels).backward()
-        if run.arm != "decent":
+        if run.method != "decent":
             torch.nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
             optimizer.step()
-            if run.arm == "local_sgd":  # it skips parameters that have no gradient
+            if run.method == "local_sgd":  # it skips parameters that have no gradient
                 averager.average_parameters(model.parameters())
             optimizer.zero_grad()
             schedule.step()
         ends.append(time.perf_counter())
-    if run.arm == "decent":
+    if run.method == "decent":
         wrapped.global_avg()
-    elif run.arm == "local_sgd":
+    elif run.method == "local_sgd":
         utils.average_parameters(model.parameters(), dist.group.WORLD)
     with torch.no_grad():
         held_out = model(*torch.tensor(inputs["held_out"]).long()).item()

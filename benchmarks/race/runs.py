@@ -31,6 +31,7 @@ class Race(NamedTuple):
 # Naming a key of AdamW keeps --link from replacing that optimizer, which all other arms have, by Muon.
 AUTO = {"link": "auto", "adamw.b2": 0.99}
 AUTO_BY_LINK = {FAST: {}, SLOW: {}}  # it chooses anew on each
+MUON = {"optimizer": "muon", "muon.weight_decay": 0.3}  # the trainer's own decay for runs so short
 PERIOD_BY_LINK = {
     FAST: {"options": {"period": 8}, "steps": (300, 600)},
     SLOW: {"options": {"period": 32}, "steps": (400, 800)},
@@ -68,6 +69,14 @@ class Run(NamedTuple):
     options: dict[str, Any]
     num_hosts: int = 4
     width: int = 64
+
+    @property
+    def method(self) -> str:
+        return self.arm.removesuffix("_muon")
+
+    @property
+    def has_muon(self) -> bool:
+        return self.arm != self.method
 
 
 class Result(NamedTuple):
