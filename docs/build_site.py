@@ -79,7 +79,7 @@ OF_TASKS = {
     "crossover_jax.finetuning.tasks.text": ("load_text",),
     "crossover_jax.trainer.task": ("Task", "Variables", "Loss", "Trained"),
     "crossover_jax.trainer.tasks.nnx": ("nnx_task",),
-    "crossover_jax.finetuning.tasks.images.prediction": ("classify",),
+    "crossover_jax.trainer.tasks.images": ("classify",),
 }
 CONF = """
 project = "crossover_jax"

@@ -179,7 +179,7 @@ def test_only_a_node_and_its_parts_assign_to_their_attributes():
 # The trainer, and what lies above it
 
 TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
-    {"__init__", "added_modules", "limits", "quoting", "task", "user_code"},
+    {"__init__", "limits", "quoting", "task", "user_code"},
     {"processes", "models", "configs"},
     {"hardware", "files"},
     {"data"},
@@ -249,7 +249,7 @@ def test_settings_are_chosen_in_one_folder():
     writers = {f"crossover_jax.trainer.configs.config.{name}" for name in names}
     writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
     choosing = ("trainer.settings.", "islands.trainer.fitted", "islands.trainer.planning.")
-    choosing += ("finetuning.revisions", "finetuning.configs.")
+    choosing += ("finetuning.revisions", "finetuning.suggestions")
     choosing = tuple(f"crossover_jax.{name}" for name in choosing)
     assert {module for module in writing if not module.startswith(choosing)} == {
         "crossover_jax.trainer.configs.default",
@@ -288,25 +288,8 @@ def test_no_module_imports_itself_by_way_of_others():
 # The core and its extensions
 
 FOLDERS = [extension.folder.name for extension in EXTENSIONS]
-# By which a file would speak of an extension.
-NAMES = {"islands": "island", "sweeps": "sweep", "finetuning": r"hugging ?face|(?<![a-z])lora(?![a-z])"}
-STILL_NAMED_IN = {  # besides the table and the migrations
-    "islands": set(),
-    "sweeps": {"trainer/configs/refusals.py", "trainer/configs/section.py"},  # a cell has the flags of other arms
-    "finetuning": {
-        # The flags --lora and --merge, the arguments of the same names, and the help of --model and of `export`.
-        *("commands/foreign_flags.py", "commands/plain_flags.py", "commands/tools.py", "trainer/configs/keys.py"),
-        *("trainer/export.py", "trainer/settings/loading.py", "trainer/tasks/own.py"),
-        # They pass on the Hub's token and cache.
-        *(f"trainer/launch/templates/{name}" for name in ("Dockerfile", "by_hand.sh", "openmpi.sh", "tpu_pod.sh")),
-        *(f"trainer/launch/templates/{name}.yaml" for name in ("indexed_job", "jobset", "jobset_tpu")),
-        *("trainer/launch/templates/slurm.sbatch", "trainer/launch/constraints.txt"),
-        # These mean the adapters of a user's own model, or the package `datasets`.
-        *("_jaxpr/roles.py", "_jaxpr/weight_flow.py", "algorithms/presets.py", "algorithms/transforms.py"),
-        *("exchange/mixing.py", "trainer/settings/task_summary.py", "trainer/tasks/nnx.py"),
-        *(f"trainer/data/{name}.py" for name in ("containers", "examples", "pipelines", "split_names")),
-    },
-}
+# By which a file would speak of an extension: its name, its flags, its group of keys, or the package that it wraps.
+NAMES = {"islands": "island", "sweeps": "sweep", "finetuning": r"finetuning|--lora|\blora\.\w|import.*huggingface"}
 
 
 def test_only_an_extension_imports_itself_even_lazily():
@@ -320,11 +303,11 @@ def test_only_an_extension_imports_itself_even_lazily():
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_no_further_file_of_the_core_names_an_extension(folder):
+def test_no_file_of_the_core_names_an_extension(folder):
     files = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
     core = [path for path in files if part_of(path) not in (*FOLDERS, "migrations") and path != TABLE]
     naming = [path for path in core if re.search(NAMES[folder], f"{path.name} {path.read_text()}", re.IGNORECASE)]
-    assert {path.relative_to(PACKAGE).as_posix() for path in naming} == STILL_NAMED_IN[folder]
+    assert not naming
 
 
 def test_the_islands_library_and_upper_folders_import_only_what_they_may():
@@ -342,11 +325,11 @@ def test_the_table_s_entry_points_exist_and_its_declarations_import_only_the_cor
     for extension in INSTALLED:
         entries = extension.read(extension.commands).entries({command.name: command for command in COMMANDS})
         points = (*extension.functions.values(), *extension.checks.values(), *(entry.main for entry in entries))
-        assert set(extension.modules.values()) <= PATHS.keys()
-        for name in filter(None, (*points, extension.kinds)):
+        assert extension.modules.keys() <= PATHS.keys()
+        for name in filter(None, (*points, extension.kinds, extension.suggest)):
             module, _, function = name.partition(":")
             assert re.search(rf"^(def {function}\(|{function} = )", PATHS[module].read_text(), re.MULTILINE), name
-        for path in filter(None, (extension.commands, extension.keys)):
+        for path in filter(None, (extension.commands, extension.keys, extension.flags)):
             assert not [
                 name for name in imports(extension.folder / path) if extension.folder.name in name.split(".")
             ], path

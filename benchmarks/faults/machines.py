@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -22,9 +23,10 @@ import jax
 from benchmarks.network.hosts import address
 from crossover_jax.commands.exits import exit_at_once
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.cli import train
+from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.launch.job import free_port
+from crossover_jax.trainer.train import train
 
 RUN = "run"
 PRELOADED = ("crossover_jax.trainer.reporting.curves", "tensorboardX.event_file_writer", "grain", "flax.nnx")
@@ -152,7 +154,7 @@ def _run_machine(
             threading.Event().wait()  # for the kill
 
     try:
-        train.main(words, on_step=on_step)
+        command.main(words, train=partial(train, on_step=on_step))
     except SystemExit as error:
         if not isinstance(error.code, int):
             print(error.code, file=sys.stderr)

@@ -28,7 +28,7 @@ from collections.abc import Sequence
 from benchmarks.headline import arms, inputs, picture, results
 from benchmarks.headline.settings import HOSTS, Settings
 from benchmarks.network import hosts
-from crossover_jax.finetuning.configs import finetune
+from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.files import csv_rows
 
 CSV = "headline.csv"

@@ -5,11 +5,11 @@ import ml_collections
 import numpy as np
 
 from benchmarks.headline.settings import HOSTS, RANK, Settings
-from crossover_jax.finetuning.configs import finetune
 from crossover_jax.finetuning.data import documents
 from crossover_jax.finetuning.huggingface import hub, pretrained, saving, weights
 from crossover_jax.finetuning.tasks import language
 from crossover_jax.islands.network.keys import make_keys
+from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.core.schedules import learning_rate_schedule
 from crossover_jax.trainer.data.batches import shuffle_indices
 

@@ -21,6 +21,8 @@ class Extension(NamedTuple):
     commands: str  # a file with `entries`, which takes the commands so far, and returns new ones and replacements
     keys: str | None = None  # a file with `extend`, which takes the config's keys and returns them with its own
     key_names: Sequence[str] = ()  # of these own keys, which every stored run has
+    flags: str | None = None  # a file with `PLAIN`, the flags that stand for its keys, and other trainers' `FOREIGN`
+    suggest: str | None = None  # takes a run's request, and returns it with values that suit the extension's keys
     functions: Mapping[str, str] = {}  # what it adds to `crossover_jax.trainer`, or replaces there
     checks: Mapping[str, str] = {}  # for `doctor`, by title; each takes this process's devices
     launch_files: str | None = None  # a folder, for `launch-files`
@@ -28,7 +30,7 @@ class Extension(NamedTuple):
     kinds: str | None = None  # a `Kinds` of `trainer/tasks/kinds.py`
     task_groups: Sequence[str] = ()  # its groups of keys that describe a task, as `model` and `dataset` do
     presets: Sequence[str] = ()  # shipped configs, which `modules` puts beside the core's
-    modules: Mapping[str, str] = {}  # its modules that users import by a name in `crossover_jax.trainer`
+    modules: Mapping[str, str] = {}  # by a package of the core, the folder of the modules that it adds there
 
     def read(self, path: str) -> ModuleType:
         """Run one of its files of declarations, which may import only the core."""
@@ -60,10 +62,12 @@ EXTENSIONS = (
         commands="declarations.py",
         keys="keys.py",
         key_names=(
-            *("dataset.columns", "dataset.encoding", "dataset.classes", "dataset.pixel_range"),
+            *("dataset.recipe", "dataset.columns", "dataset.encoding", "dataset.classes", "dataset.pixel_range"),
             *("dataset.revision", "dataset.date", "model.revision", "model.base", "model.base_revision"),
             *("lora.rank", "lora.alpha", "lora.targets", "lora.check_end_of_turn"),
         ),
+        flags="flags.py",
+        suggest="crossover_jax.finetuning.suggestions:suggest",
         functions={
             "language_task": "crossover_jax.finetuning.tasks.language:language_task",
             "load_text": "crossover_jax.finetuning.tasks.text:load_text",
@@ -72,14 +76,14 @@ EXTENSIONS = (
         kinds="crossover_jax.finetuning.kinds:KINDS",
         task_groups=("lora",),
         presets=("finetune", "images"),
-        modules={
-            "crossover_jax.trainer.configs.finetune": "crossover_jax.finetuning.configs.finetune",
-            "crossover_jax.trainer.configs.images": "crossover_jax.finetuning.configs.images",
-            "crossover_jax.trainer.tasks.images": "crossover_jax.finetuning.tasks.images",
-            "crossover_jax.trainer.tasks.language": "crossover_jax.finetuning.tasks.language",
-        },
+        modules={"crossover_jax.trainer.configs": "configs", "crossover_jax.trainer.tasks": "public"},
     ),
 )
 INSTALLED = tuple(each for each in EXTENSIONS if (each.folder / each.commands).is_file())
 MISSING_KEYS = tuple(name for each in EXTENSIONS if each not in INSTALLED for name in each.key_names)
 ADDED_PRESETS = tuple(name for each in INSTALLED for name in each.presets)
+
+
+def list_module_folders(package: str) -> list[str]:
+    """List the folders in which extensions keep further modules of one of the core's packages."""
+    return [str(each.folder / each.modules[package]) for each in INSTALLED if package in each.modules]

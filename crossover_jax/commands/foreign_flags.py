@@ -6,6 +6,7 @@ Those flags are not accepted as aliases, because many of them use other units.
 import difflib
 from collections.abc import Iterable
 
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.plain_flags import format_flag
 
 # Our config key -> other trainers' names for it, separated by spaces.
@@ -31,13 +32,13 @@ _NAMES_BY_KEY = {
     "optimizer": "opt optim",
     "algorithm": "algo",
     "model.name": "arch model_name model_name_or_path",
-    "lora.rank": "lora_r lora_rank",
     "dataset.name": "dataset",
     "dataset.data_dir": "dataset_dir",
     "dataset.eval_data": "validation_file validation_dir",
     "dataset.eval_split": "val_split",
     "dataset.sequence": "seq_len max_length max_seq_length block_size",
     "dataset.num_threads": "j num_dataloader_workers dataloader_num_workers preprocessing_num_workers",
+    **{key: names for each in INSTALLED if each.flags for key, names in each.read(each.flags).FOREIGN.items()},
 }
 # Our config key -> a note on its meaning, which is appended to the suggestion.
 _REMARKS = {

@@ -3,8 +3,10 @@
 Every command that takes a config accepts them.
 """
 
+from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.declaration import Flag, path
 
+ADDED_FLAGS = [flag for each in INSTALLED if each.flags for flag in each.read(each.flags).PLAIN]
 # The defaults here are only shown in the help. They repeat the values of the default config.
 _TABLE = (
     Flag(
@@ -59,7 +61,7 @@ _TABLE = (
     Flag("--local_steps", "N", "steps per exchange", int, 1, keys=("local_steps", "every"), group="algorithm"),
     Flag("--peers", "N", "workers that get each message", int, 1, is_rare=True, keys=("peers",), group="algorithm"),
     Flag("--seed", "N", "for the initial weights, the order of the data and dropout", int, 0, keys=("seed",)),
-    Flag("--lora", "RANK", "train LoRA adapters of this rank, not all weights", keys=("lora.rank",)),
+    *ADDED_FLAGS,
     Flag("--link", "RATE", "a worker's bandwidth, as 100mbit or auto: chooses exchange and optimizer", keys=("link",)),
 )
 PLAIN_FLAGS = {flag.name: flag for flag in _TABLE}

@@ -74,14 +74,14 @@ EXPORT = Command(
     "export",
     "write one model of a run, for transformers and peft, or for flax and orbax",
     """Export one model from a run's checkpoint, with a model card, README.md, that has the lines that load it. A model
-    of Hugging Face becomes such a folder again; any other an orbax checkpoint. No worker ever ran the averaged model,
+    of the Hub becomes such a folder again; any other an orbax checkpoint. No worker ever ran the averaged model,
     so its BatchNorm statistics are recomputed unless --batch_norm=average. A run's own --task or --algorithm is
     imported only if you have trained with the same files, or with --trust_code.""",
     (
         Flag("workdir", "WORKDIR", "the folder or gs:// URL of a run", path),
         Flag("out", "OUT", "a new or empty folder, or such a gs:// URL", path),
         Flag("--step", "N|best|last", "which checkpoint", default="last"),
-        switch("--merge", "fold a LoRA adapter into its base model"),
+        switch("--merge", "fold an adapter into its base model"),
         Flag("--dtype", "TYPE", "float32, bfloat16 or float16 (default: as trained)", choices=EXPORT_DTYPES),
         Flag(
             "--evaluate", "auto|yes|no", "auto: a large model has the run's metrics", default="auto", choices=EVALUATE

@@ -6,7 +6,7 @@ Every config has these keys, so the core's `keys.py` reads this file by itself, 
 from collections.abc import Mapping
 from functools import partial
 
-from crossover_jax.trainer.configs.declaration import Key, Reader
+from crossover_jax.trainer.configs.declaration import Key, Reader, one_of
 from crossover_jax.trainer.configs.keys import COUNT, OWN_DATA, RECIPES, SCALE
 from crossover_jax.trainer.configs.section import Section, key, list_keys
 
@@ -14,6 +14,9 @@ _strict = partial(Reader, is_strict=True)
 _open = partial(key, is_open=True)
 _of_site = partial(key, on_resume="free", scope="site")
 
+TFDS = _strict(
+    "a data set of TFDS that is not built in", "dataset.name", lambda name: name not in (*RECIPES, "text", "files")
+)
 COLUMNS = _strict(
     "a run with --data, or on a data set that is not built in,",
     "dataset.name",
@@ -25,6 +28,15 @@ LANGUAGE_MODEL = Reader("a language model on --data", "has_language_model")
 HUB_MODEL = Reader("a model of the Hub", "has_hub_model")
 HUB_DATA = Reader("a data set of the Hub", "dataset.data_dir", lambda path: str(path).startswith("hf://"))
 ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
+
+
+class RecipeKeys(Section):
+    recipe: str | None = _open(
+        None,
+        "the built-in data set whose augmentation and normalization to use; None: the preset's",
+        one_of(*RECIPES),
+        (TFDS,),
+    )
 
 
 class TableKeys(Section):
@@ -85,6 +97,7 @@ class LoraKeys(Section):
 
 # By the core's key before which they stand in the reference.
 BEFORE = {
+    "dataset.data_dir": (RecipeKeys, "dataset."),
     "dataset.accept": (TableKeys, "dataset."),
     "dataset.partition": (DataKeys, "dataset."),
     "model.options": (HubModelKeys, "model."),

@@ -11,8 +11,7 @@ from crossover_jax.migrations.configs import migrate_config
 
 def migrate_plan(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a sweep.json in today's form. The arms keep their folders."""
-    # Up to version 0.7, tuning ignored early stopping, and the final cells have the rate that it chose so.
-    plan = {"tunes_by_last_score": True, **content, "arms": list(map(_migrate_arm, content["arms"]))}
+    plan = {**content, "arms": list(map(_migrate_arm, content["arms"]))}
     return plan | {"format": 2} if plan["format"] == 1 else plan
 
 

@@ -120,7 +120,7 @@ def _render_tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
         if unfinished := [cell for cell in cells if not cell.is_finished()]:
             return numbers.read_state(unfinished[0])
         name = cells[0].status()["best"].removeprefix("-")
-        rows = [numbers.metrics_at(numbers.read_evaluations(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
+        rows = [numbers.metrics_at(numbers.read_evaluations(cell), cell.kept_row()["step"]) for cell in cells]
         return numbers.format_interval(interval([row.get(name, math.nan) for row in rows]), name)
 
     rows = [

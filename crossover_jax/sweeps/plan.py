@@ -19,7 +19,7 @@ from crossover_jax.migrations.sweeps import migrate_plan
 from crossover_jax.sweeps.cells import Cell, folder_name
 from crossover_jax.sweeps.declarations import PLAN
 from crossover_jax.sweeps.grid import LEARNING_RATE
-from crossover_jax.trainer.files.workdir import Row, rewrite
+from crossover_jax.trainer.files.workdir import rewrite
 from crossover_jax.trainer.loop import goodness
 
 PENDING = "pending.json"
@@ -47,7 +47,6 @@ class Plan(NamedTuple):
     seeds: list[int]
     rates: list[float]  # ascending
     tuning_seeds: list[int]
-    tunes_by_last_score: bool = False  # whether tuning ignores early stopping
 
 
 class Sweep(NamedTuple):
@@ -104,13 +103,9 @@ class Sweep(NamedTuple):
         scores = {rate: statistics.fmean(map(self._score, cells)) for rate, cells in by_rate.items()}
         return max((rate for rate in scores if math.isfinite(scores[rate])), key=scores.__getitem__, default=None)
 
-    def tuning_row(self, cell: Cell) -> Row:
-        """Return the evaluation by which a finished run is compared with those of other learning rates."""
-        return cell.rows()[-1] if self.plan.tunes_by_last_score else cell.kept_row()
-
     def _score(self, cell: Cell) -> float:
         """Return a tuning run's score, where higher is better and a diverged run has minus infinity."""
-        return goodness(self.tuning_row(cell), cell.status()["best"]) if cell.is_finished() else -math.inf
+        return goodness(cell.kept_row(), cell.status()["best"]) if cell.is_finished() else -math.inf
 
     def _cell(self, arm: Arm, seed: int, rate: float | None, *, is_tuning: bool = False) -> Cell:
         """Build the name, flags and workdir of an arm's run with one seed and learning rate."""
@@ -146,9 +141,7 @@ def _read(path: pathlib.Path) -> Sweep:
         content = migrate_plan(json.loads(path.read_text()))
         if content["format"] == FORMAT:
             arms = [Arm(**arm) for arm in content["arms"]]
-            plan = Plan(
-                arms, content["seeds"], content["rates"], content["tuning_seeds"], content["tunes_by_last_score"]
-            )
+            plan = Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"])
             return Sweep(plan, path.parent)
     except (ValueError, KeyError, TypeError, AttributeError):
         pass

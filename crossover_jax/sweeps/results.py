@@ -140,8 +140,6 @@ def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
             causes[f"Best at the {end} learning rate, so add one beyond it to --tune"].append(name)
         if tuning and result.rate is None and all(cell.has_ended() for cell in tuning):
             causes["Diverged at every learning rate, so add lower ones to --tune"].append(name)
-        if sweep.plan.tunes_by_last_score and any(cell.has_early_stopping() for cell in tuning):
-            causes["Tuned by last scores despite early stopping; the sweep's command tunes by the best"].append(name)
         if any(result.cells[seed].has_early_stopping() for seed in result.curves):
             causes["With early stopping, scores are those of each seed's best model on the same data"].append(name)
         if result.curves and "diverged" in result.states.values():

@@ -46,7 +46,7 @@ def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[
 
     Raises `ValueError` for an input that has changed: at once, or when the block opens it.
     """
-    set_basis(config, is_sweep_cell=is_cell(workdir))
+    set_basis(config, shares_flags=is_cell(workdir))
     if not is_cell(workdir):
         yield
         return

@@ -153,11 +153,9 @@ def _require_size(size: int, num_workers: int) -> None:
 
 
 def _decode_text(content: bytes) -> str:
-    """Decode a file as Unicode or else cp1252. Raises `ValueError` for binary files and XML."""
-    try:
-        text = content.decode(json.detect_encoding(content))
-    except UnicodeDecodeError:  # Excel's CSV; only the names of nodes and columns depend on the code page
-        text = content.decode("cp1252", errors="replace")
+    """Decode a file as Unicode. Raises `ValueError` for binary files and XML."""
+    # Only the names of nodes and columns depend on Excel's code page, and its bytes keep them apart and in order.
+    text = content.decode(json.detect_encoding(content), errors="surrogateescape")
     if "\0" in text or text.lstrip().startswith("<"):
         raise ValueError("the format must be text or .npy: save it as CSV, by `numpy.save` or by `write_edgelist`.")
     return text

@@ -17,7 +17,6 @@ from typing import Any
 
 from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.commands.extra import missing_trainer
-from crossover_jax.trainer import added_modules
 
 # The module that defines each public name. `__init__.pyi` says the same to type checkers.
 _HOMES = {
@@ -89,4 +88,3 @@ def __dir__() -> list[str]:
 
 
 sys.modules[__name__].__class__ = _Package
-sys.meta_path.append(added_modules.Finder())

@@ -147,7 +147,7 @@ def export(
       algorithm: the run's algorithm, in the same cases as `task`. Needed only if it defines its own `model`.
       step: a number, "best", or "last".
       workers: "mean", or the number of a worker.
-      merge: whether to fold a LoRA adapter into its base.
+      merge: whether to fold an adapter into its frozen base.
       dtype: of the exported parameters, such as "bfloat16". None: as they were trained.
       evaluate: "yes", "no", or "auto", with which a large model has the metrics that the run has recorded.
       batch_norm: "recalibrate" the statistics for this model if that scores no worse, or "average" the workers'.
@@ -188,8 +188,6 @@ def export(
         )
         worker = parse_worker(workers, record)
         subject = describe(record, worker)
-        if merge and config.get("lora.rank") is None:
-            raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
         request = _Request(
             worker,
             subject,
@@ -239,6 +237,8 @@ def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, reques
     task = stored_run.task_without_data(
         record, config, with_frozen=request.merge, is_optional=not request.needs_data, allow=request.allow
     )
+    if request.merge and (task is None or task.frozen is None or task.export is None):
+        raise ValueError(f"`--merge` must be left out for {workdir}, which has no adapter that its task could fold in.")
     stored = open_stored_models(workdir, record, config, task)
     row = row_at(workdir, record.step)
     recalibrates = _should_recalibrate(record, config, task, stored, request)

@@ -17,8 +17,8 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.finetuning import generate
-from crossover_jax.finetuning.configs import finetune
 from crossover_jax.trainer import data, tasks
+from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.data.corpora import prepare_text
 from crossover_jax.trainer.export import export

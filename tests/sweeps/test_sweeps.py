@@ -249,11 +249,8 @@ def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, mo
     assert f"<td>{min(slow):.2e}</td>" in text
 
     plan = json.loads((tmp_path / "a/sweep.json").read_text())
-    del plan["tunes_by_last_score"]  # as version 0.7 wrote it, whose final cells have the rate that it chose
-    (tmp_path / "a/sweep.json").write_text(json.dumps(plan))
-    assert read_sweep(tmp_path / "a").chosen_rate(arm) == 0.1
-    assert main(["report", "a"]) == 0
-    assert "Tuned by last scores despite early stopping" in capsys.readouterr().out
+    (tmp_path / "a/sweep.json").write_text(json.dumps(plan | {"tunes_by_last_score": True}))  # up to version 0.13
+    assert read_sweep(tmp_path / "a").chosen_rate(arm) == 0.3
 
 
 @pytest.mark.slow

@@ -1,1 +1,1 @@
-"""The presets of runs on --data."""
+"""The presets of runs on --data. Like the core's, they are imported from `crossover_jax.trainer.configs`."""

@@ -8,12 +8,11 @@ With --lora the learning rate is `LORA_RATE`, unless you set one. Everything els
 
 import ml_collections
 
+from crossover_jax.finetuning.suggestions import LORA_RATE
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import preset, with_suggestions
-from crossover_jax.trainer.configs.keys import RATE, Plan
+from crossover_jax.trainer.configs.config import preset
 
 FULL_RATE = 2e-5
-LORA_RATE = 2e-4
 
 
 @preset
@@ -49,8 +48,3 @@ def get_config(variant: str = "") -> ml_collections.ConfigDict:
         config.leave_open("log_every", "adamw.weight_decay", "clip_norm")
         config.leave_open("dataset.name", "dataset.augment")
     return config
-
-
-def adapt(request: Plan) -> Plan:
-    """Suggest the learning rate of adapters to a run that has them."""
-    return request if request["lora.rank"] is None else with_suggestions(request, {RATE: LORA_RATE})

@@ -34,11 +34,11 @@ def find(keys: DatasetKeys) -> Prepared:
 
 
 def describe(keys: DatasetKeys, prepared: Prepared) -> Dataset:
-    """Return a data set's shapes and classes, with the augmentation and normalization of `keys.recipe`."""
+    """Return a data set's shapes and classes, with the augmentation and normalization of its key `recipe`."""
     info = prepared.builder.info
     if (dtype := np.dtype(info.features[prepared.image].np_dtype)) != np.uint8:
         raise ValueError(f"{keys.name} must have pixels of 8 bits, got {dtype}: pass --data={prepared.name} instead.")
-    recipe = DATASETS[keys.recipe or "fashion_mnist"]
+    recipe = DATASETS[keys["recipe"] or "fashion_mnist"]
     height, width, channels = prepared.shape
     shape = (height or 0, width or 0, 1 if channels == 1 else 3)
     pad = recipe.pad

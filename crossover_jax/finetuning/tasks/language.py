@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, Protocol
 
 import jax
-import jax.numpy as jnp
 from ml_collections import ConfigDict
 
 from crossover_jax.finetuning.data import documents
@@ -29,6 +28,7 @@ from crossover_jax.trainer.configs.keys import DatasetKeys, Plan
 from crossover_jax.trainer.models import target
 from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.task import Loss, Task, Trained, Variables
+from crossover_jax.trainer.tasks.language import next_token_loss
 
 PyTree = Any
 
@@ -127,22 +127,6 @@ def language_task(
 def make_task(config: Plan, with_data: bool = True) -> LanguageTask:
     """Build the default next-token prediction task for --model and --data."""
     return language_task(config, with_data=with_data)
-
-
-def next_token_loss(model: CausalLM, batch: PyTree, *, key: jax.Array, train: bool) -> Loss:
-    """Compute the next-token cross-entropy at each position, with weight 0 for tokens that are not trained.
-
-    Args:
-      model: with its current weights.
-      batch: `tokens`, `positions`, `segments` and `trained`, each `[rows, sequence]`.
-      key: for dropout.
-      train: False in an evaluation.
-    """
-    hidden = model(batch["tokens"], batch["positions"], batch["segments"], dropout_key=key if train else None)
-    labels = jnp.roll(batch["tokens"], -1, axis=1)
-    is_trained = jnp.pad(batch["trained"][:, 1:], ((0, 0), (0, 1)))
-    loss, correct = model.cross_entropy(hidden, labels)
-    return Loss(loss, is_trained.astype(jnp.float32), {"accuracy": correct})
 
 
 def _refuse_unused_settings(config: Plan, *, has_own_loss: bool) -> None:

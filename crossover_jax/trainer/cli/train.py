@@ -22,7 +22,6 @@ from crossover_jax.trainer.configs.config import basis, freeze
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.files.trust import require_trusted_code
-from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.closing import show_next_commands
@@ -51,13 +50,8 @@ def _workdir_path(name: str, day: int, second: int, number: int) -> pathlib.Path
     return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"
 
 
-def main(
-    words: Sequence[str],
-    *,
-    on_step: StepHook | None = None,
-    around: Callable[..., contextlib.AbstractContextManager] = lambda workdir, config: contextlib.nullcontext(),
-) -> None:
-    """Run `crossover-jax train`. `around(workdir, config)` is a context for the training."""
+def main(words: Sequence[str], *, train: Callable[..., object] = train) -> None:
+    """Run `crossover-jax train`. A caller may put a function of its own around `train`, and pass that."""
     args, config, config_name = read_command_line(training.TRAIN, words)
     request = freeze(config)
     can_resume = request.checkpoint.every is not None  # launchers must not restart a run without checkpoints
@@ -86,8 +80,7 @@ def main(
         with processes.agreement():
             require_trusted_code(config)  # before a module could be found in the run's project
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
-        if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
-            check_values(request)
+        check_values(request)
         tasks.require_outside_data(request, workdir or "runs")
         if args.dry_run:
             with stdout_to_stderr():
@@ -98,15 +91,8 @@ def main(
             workdir = new_workdir(config_name)
             new_folders.insert(0, workdir)
         try:
-            with removed_if_refused(new_folders), around(workdir, config):
-                train(
-                    config,
-                    workdir,
-                    resume=resume,
-                    profile=args.profile,
-                    wandb=args.wandb,
-                    on_step=on_step,
-                )
+            with removed_if_refused(new_folders):
+                train(config, workdir, resume=resume, profile=args.profile, wandb=args.wandb)
         except (processes.Preempted, NotSaved) as error:
             if args.workdir is None:  # the same command alone would name a new folder
                 command = f"the same command with --workdir={for_shell(workdir)}"

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from crossover_jax._base.extensions import INSTALLED
+from crossover_jax.commands.plain_flags import ADDED_FLAGS
 from crossover_jax.exchange.all_to_all import COLLECTIVES
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, GRADIENT_WIRES, WIRES
 from crossover_jax.trainer.configs.declaration import ABSENT, Check, Key, Reader, one_of
@@ -39,9 +40,6 @@ _strict = partial(Reader, is_strict=True)
 FILES = "files"  # `dataset.name` for --data
 OWN_DATA = _strict("a run with --data", "dataset.name", lambda name: name == FILES)
 RECIPES = ("fashion_mnist", "mnist", "cifar10", "imagenet2012")  # the built-in data sets of images
-TFDS = _strict(
-    "a data set of TFDS that is not built in", "dataset.name", lambda name: name not in (*RECIPES, "text", "files")
-)
 SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text", "files"))
 NO_TEXT = _strict("a run on images", "dataset.name", lambda name: name != "text")
 CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every", lambda every: every is not None)
@@ -100,8 +98,8 @@ class Inner(Section):
 
 class Checkpoint(Section):
     every: int | None = _of_site(
-        100,
-        "steps; -1, which new runs take: by `checkpoint.minutes`; None: no checkpoints, and nothing to resume from",
+        BY_TIME,  # a hundred steps take hours on a CPU, or seconds on GPUs
+        "steps; -1: by `checkpoint.minutes`; None: no checkpoints, and nothing to resume from",
         Check(COUNT.requirement, lambda every: every == BY_TIME or COUNT.holds(every)),
         is_open=True,
     )
@@ -117,12 +115,6 @@ class Checkpoint(Section):
 
 class DatasetKeys(Section):
     name: str = key("fashion_mnist", "any labelled images of TFDS, or text; --data sets files", scope="site")
-    recipe: str | None = _open(
-        None,
-        "the built-in data set whose augmentation and normalization to use; None: the preset's",
-        one_of(*RECIPES),
-        (TFDS,),
-    )
     # Only a user's task may have None.
     data_dir: str = _of_host("data", "--data: a folder; for text also a file or a pattern", takes_none=True)
     train_split: str = key("train", "in the notation of TFDS, such as train[:90%]")
@@ -205,13 +197,12 @@ class Lars(GossipLars):
 
 class AdamVariant(Section):
     b1: float = key(0.9, "decay of Adam's first moment", BELOW_1)
-    b2: float = key(0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
+    b2: float = _b2()
     nesterov: bool = _nesterov()
     weight_decay: float = _weight_decay()
 
 
 class AdamW(AdamVariant):
-    b2: float = _b2()
     plain: bool = _open(
         False,
         "do not correct AdamW under gossip, as a baseline; it needs up to √n times AllReduce's learning rate",
@@ -263,8 +254,8 @@ class Crossover(Section):
 
 class CrossoverOverlap(Section):
     peers: int = _exchange(
-        3,
-        "workers that get each segment; new runs take 1, and pure gossip beyond 8 workers 3",
+        1,
+        "workers that get each segment; pure gossip beyond 8 workers takes 3",
         COUNT,
         is_open=True,
         on_resume="resize",
@@ -522,7 +513,7 @@ SHORT = {
     "model": "model.name",
     "data": "dataset.data_dir",
     "eval_data": "dataset.eval_data",
-    "lora": "lora.rank",
+    **{flag.name.removeprefix("--"): flag.keys[0] for flag in ADDED_FLAGS},
     "link": "link",
     "algorithm": "algorithm",
     "optimizer": "optimizer",

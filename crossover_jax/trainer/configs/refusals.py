@@ -1,4 +1,4 @@
-"""Refuses a mistake in a new run, but lets a stored run that has made it resume, export and be repeated."""
+"""Refuses a setting that would have no effect, if the user has asked for it in this very run."""
 
 from collections.abc import Collection
 
@@ -8,17 +8,18 @@ from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.values import typed
 
 
-def refuse_new_run(config: Plan, keys: Collection[str], message: str) -> None:
-    """Raise `ValueError`, or only warn if the run that is read, resumed or repeated had these values of `keys` too.
+def refuse_unused(config: Plan, keys: Collection[str], message: str) -> None:
+    """Raise `ValueError`, or only warn if the values of `keys` were not written for this run.
 
-    A sweep's cell is refused only for its task, since its settings may be meant for other arms.
+    Flags may be shared by several runs that read different ones. And the config.json of a run that is repeated or
+    resumed has every key, also those that its preset has set in vain.
     """
-    if basis(config).is_sweep_cell and "task" not in keys:
-        processes.say(f"WARNING: outside of a sweep, this run would be refused: {message}")
-        return
     earlier = basis(config).stored or basis(config).repeated or {}
-    for key in keys:
+
+    def is_inherited(key: str) -> bool:
         entry = setting(config, key)
-        if entry.origin != "stored" and not (key in earlier and typed(key, earlier[key]) == entry.value):
-            raise ValueError(message)
-    processes.say(f"WARNING: this run goes on as it began, but a new one is refused: {message}")
+        return entry.origin == "stored" or (key in earlier and typed(key, earlier[key]) == entry.value)
+
+    if not (basis(config).shares_flags or all(map(is_inherited, keys))):
+        raise ValueError(message)
+    processes.say(f"WARNING: {message}")

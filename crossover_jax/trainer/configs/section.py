@@ -49,7 +49,7 @@ class Basis(NamedTuple):
     directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
     stored_code: frozenset[str] = frozenset()  # the names of code that come from a run's files, not from the caller
     trusts_code: bool = False  # whether the caller has passed --trust_code
-    is_sweep_cell: bool = False  # then it has the flags of all arms, also those that only others use
+    shares_flags: bool = False  # whether its flags were written for several runs, so that it may not read them all
 
 
 class Section(Mapping[str, Any]):

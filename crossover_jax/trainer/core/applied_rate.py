@@ -19,7 +19,7 @@ from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import Plan
-from crossover_jax.trainer.configs.refusals import refuse_new_run
+from crossover_jax.trainer.configs.refusals import refuse_unused
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.core.optimizers import optimizer_definition
@@ -55,7 +55,7 @@ def applied_schedule(config: Plan, params: PyTree, num_steps: int) -> optax.Sche
         if not follows:
             given = [key for key in given_values(config) if key.startswith("schedule.")]
             if given and user_code.is_user_code(config.optimizer) and _ignores_learning_rate(config, params):
-                refuse_new_run(
+                refuse_unused(
                     config,
                     ["optimizer", *given],
                     f"{format_flag(given[0])} must be left out for the optimizer {config.optimizer}, which ignores the "

@@ -7,7 +7,7 @@ that is unknown, as on CPUs.
 
 import contextlib
 import io
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import jax
 
@@ -80,10 +80,8 @@ def check_before_download(config: Plan, cluster: Cluster, devices: Sequence[jax.
             return
         task = make_task_to_compile(config, cluster)
         run = AbstractRun(config, task, devices, num_steps=count_steps(config, task.train_data))
-    try:
+    with advising(config, task, cluster):
         phases = run.compile_phases()
-    except DoesNotFit as error:
-        raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
     enforce_verdict(verdicts.judge(phases, config, task, cluster), cluster)
 
 
@@ -96,9 +94,15 @@ def make_task_to_compile(config: Plan, cluster: Cluster) -> Task:
 
 def _require_room_for_state(footprint: Footprint, config: Plan, task: Task, cluster: Cluster) -> None:
     """Raise `DoesNotFit`, with suggestions, if weights and optimizer state alone exceed a device's memory."""
-    held_bytes = footprint.held(config.inner.fsdp).total
+    with advising(config, task, cluster):
+        verdicts.require_room_for_state(footprint.held(config.inner.fsdp).total, cluster)
+
+
+@contextlib.contextmanager
+def advising(config: Plan, task: Task, cluster: Cluster) -> Iterator[None]:
+    """Add to a `DoesNotFit` of the block the changes with which the run would fit."""
     try:
-        verdicts.require_room_for_state(held_bytes, cluster)
+        yield
     except DoesNotFit as error:
         raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
 

@@ -20,7 +20,6 @@ from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import (
     Config,
-    basis,
     get_request,
     given_values,
     is_given,
@@ -31,7 +30,7 @@ from crossover_jax.trainer.configs.config import (
 )
 from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.hints import require_known
-from crossover_jax.trainer.configs.keys import ADDED_TASK_GROUPS, DECAYS, DEFAULTS, KEYS, Plan, key_in_effect, keys_with
+from crossover_jax.trainer.configs.keys import ADDED_TASK_GROUPS, DECAYS, DEFAULTS, KEYS, Plan, keys_with
 from crossover_jax.trainer.configs.section import Basis, Setting
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -171,13 +170,12 @@ def check_settings(config: Plan) -> None:
 
 
 def check_values(config: Plan) -> None:
-    """Raise `ValueError` for a value that its key cannot have, unless the run that is resumed has begun with it."""
-    stored = basis(config).stored
+    """Raise `ValueError` for a value that its key cannot have."""
     for name, value in flat_settings(config).items():
         key = KEYS.get(name)
         if value is None and name in DEFAULTS and not KEYS[name].is_optional:
             raise ValueError(f"`config.{name}` must have a value, got None.")
-        if key is None or key.accepts(value) or stored.get(key_in_effect(name, stored.get("optimizer", ""))) == value:
+        if key is None or key.accepts(value):
             continue
         assert key.check is not None
         if key.check.choices:

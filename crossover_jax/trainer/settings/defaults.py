@@ -10,12 +10,8 @@ PRETRAINED_RECIPE = {RATE: 1e-4, "step_factor": 10.0}
 
 
 def choose_checkpoint_interval(config: Plan) -> Plan:
-    """Save checkpoints by time, unless the user, a preset or a stored run has set a number of steps.
-
-    A hundred steps take hours on a CPU, or seconds on GPUs.
-    """
-    has_minutes = is_given(config, "checkpoint.minutes") and not is_fixed(config, "checkpoint.every")
-    if has_minutes or is_open(config, "checkpoint.every"):
+    """Let the user's minutes between checkpoints replace a preset's number of steps."""
+    if is_given(config, "checkpoint.minutes") and not is_fixed(config, "checkpoint.every"):
         return with_values(config, {"checkpoint.every": BY_TIME})
     return config
 

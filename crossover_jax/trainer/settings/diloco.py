@@ -2,7 +2,7 @@
 
 from crossover_jax.algorithms.diloco import MIN_PERIOD_RATIO, describe_unstable_feedback
 from crossover_jax.backends import cpu_hosts
-from crossover_jax.trainer.configs.config import basis, is_open, with_values
+from crossover_jax.trainer.configs.config import is_open, with_values
 from crossover_jax.trainer.configs.keys import Plan
 
 
@@ -20,8 +20,7 @@ def choose_streaming(config: Plan) -> Plan:
 
 
 def check_error_decay(config: Plan) -> None:
-    """Raise `ValueError` for error feedback with which training diverges, unless the run has begun with it."""
-    is_stored = all(basis(config).stored.get(key) == config[key] for key in ("diloco.wire", "diloco.error_decay"))
+    """Raise `ValueError` for error feedback with which training diverges."""
     problem = describe_unstable_feedback("config.diloco.error_decay", config.diloco.error_decay, config.diloco.wire)
-    if config.algorithm == "diloco" and problem and not is_stored:
+    if config.algorithm == "diloco" and problem:
         raise ValueError(problem)

@@ -18,7 +18,6 @@ from crossover_jax.trainer.configs.config import basis, get_request, given_value
 from crossover_jax.trainer.configs.keys import (
     ADDED_TASK_GROUPS,
     ALGORITHMS,
-    BY_TIME,
     DEFAULTS,
     DIRICHLET,
     KEYS,
@@ -30,7 +29,7 @@ from crossover_jax.trainer.configs.keys import (
     key_in_effect,
     optimizer_family,
 )
-from crossover_jax.trainer.configs.refusals import refuse_new_run
+from crossover_jax.trainer.configs.refusals import refuse_unused
 from crossover_jax.trainer.core.algorithms import (
     algorithm_definition,
     algorithm_keys,
@@ -135,13 +134,13 @@ def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, Any], n
         if is_given(config, "steps") and any(is_given(config, key) for key in periods):  # as for a run to be extended
             processes.say(f"WARNING: {message}")
         else:
-            refuse_new_run(config, ["algorithm", "steps", "epochs", *keys], message)
+            refuse_unused(config, ["algorithm", "steps", "epochs", *keys], message)
     # --link chooses Muon for any model, and the file of a dry run repeats that choice as the user's.
     is_by_flag = is_given(config, "optimizer") and setting(config, "optimizer").depth == 0
     if config.optimizer == "muon" and is_by_flag and task.roles is not None:
         roles = roles_for_muon(task.roles, config.muon.include, config.muon.exclude)
         if all(role.kind != "matrix" for role in roles.values()):
-            refuse_new_run(
+            refuse_unused(
                 config,
                 ["optimizer"],
                 "--optimizer=muon needs a hidden matrix, but the model has none, so AdamW would train all of it: pass "
@@ -153,10 +152,10 @@ def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, Any], n
         readers, start = KEYS[read_key].unmet_readers(run), f"{format_flag(key)} must be left out, since"
         if readers == [MATRICES] and key.endswith(".weight_decay"):
             remedy = "add a penalty on the other weights to the loss"
-            refuse_new_run(config, [read_key], f"{start} the model has no matrix or filter to decay: {remedy}.")
+            refuse_unused(config, [read_key], f"{start} the model has no matrix or filter to decay: {remedy}.")
         if readers == [DIRICHLET] and not is_given(config, DIRICHLET.cause):
             remedy = f"add --config.{DIRICHLET.cause}=dirichlet"
-            refuse_new_run(config, [key], f"{start} the workers' data are {config.dataset.partition}: or {remedy}.")
+            refuse_unused(config, [key], f"{start} the workers' data are {config.dataset.partition}: or {remedy}.")
 
 
 def warn_without_effect(config: Plan, facts: Mapping[str, Any]) -> None:
@@ -201,11 +200,11 @@ def check_unread(config: Plan, task: Task, read_keys: Collection[str]) -> None:
     for key, value in given_values(config).items():
         is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
         if is_left_to_task(config, key) and key not in read_keys and not is_implied:
-            if key in tasks.SPLIT_KEYS and not basis(config).stored:
+            if key in tasks.SPLIT_KEYS:
                 raise tasks.make_unread_error(f"{format_flag(key)}={value}", config.task, key)
             problem = f"{format_flag(key)}={value} has no effect: the task {config.task} has not read it"
             if key.startswith(("dataset.", "model.", *ADDED_TASK_GROUPS, "label_smoothing")) and value is not None:
-                refuse_new_run(config, [key], f"{problem}. Leave it out, or read `config.{key}` in that function.")
+                refuse_unused(config, [key], f"{problem}. Leave it out, or read `config.{key}` in that function.")
             else:  # a config file may have keys for its own use
                 processes.say(f"WARNING: {problem}.")
 
@@ -217,8 +216,6 @@ def _describe_choices(config: Plan) -> Iterator[str]:
     repeated = basis(config).repeated or {}
     for key, entry in config.entries.items():
         before = config.request.get(key, entry)
-        if key in KEYS and not KEYS[key].accepts(entry.value):
-            yield f"WARNING: this run keeps {key}={entry.value}, with which it began; a new run would refuse that."
         if before == entry or key not in DEFAULTS:
             continue
         if KEYS[key].unmet_readers(values):
@@ -227,10 +224,8 @@ def _describe_choices(config: Plan) -> Iterator[str]:
             is_expected = KEYS[key] in ALGORITHMS or (config.optimizer == "muon" and KEYS[key] in OPTIMIZERS)
             if is_dropped and not is_expected and key_in_effect(key, config.optimizer) == key:
                 dropped.append(f"{key}={before.value}")
-        elif entry.origin == "stored" and before.value not in (None, entry.value):
-            is_as_new_run = KEYS[key].is_placeholder or (key, entry.value) == ("checkpoint.every", BY_TIME)
-            if not is_as_new_run:
-                kept.append(f"{key}={entry.value}")
+        elif entry.origin == "stored" and before.value not in (None, entry.value) and not KEYS[key].is_placeholder:
+            kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
             chosen_again.append(f"{key}={entry.value} (was {repeated[key]})")
     lists = {

@@ -25,7 +25,7 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import basis, begin_layer, given_values, is_open, put, set_basis, setting
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.hints import key_advice
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, SHORT
 from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.configs.values import expand_shorthand, require_json, typed
 from crossover_jax.trainer.files.workdir import CHECKPOINTS, CONFIG, METRICS, ORIGINS
@@ -62,7 +62,6 @@ def load_config(
     model: str | os.PathLike | None = None,
     data: str | os.PathLike | None = None,
     eval_data: str | os.PathLike | None = None,
-    lora: int | None = None,
     link: str | None = None,
     algorithm: Callable[..., Algorithm] | str | os.PathLike | None = None,
     **keys: Any,
@@ -72,14 +71,13 @@ def load_config(
     Args:
       config: a shipped config's name, or a Python, YAML, TOML or JSON file. None: the shipped one that suits the rest.
       task: a `Task`, a function that returns one, or "FILE:FUNCTION".
-      model: one of ours, a model of the Hugging Face Hub, or a folder.
+      model: one of ours, a name on the Hub, or a folder.
       data: a folder of images, or files of text.
       eval_data: held-out data. None: a part of `data`.
-      lora: the rank of adapters. None: all weights are trained.
       link: a worker's bandwidth, such as "100mbit" or "auto", from which `train` chooses the exchange.
       algorithm: one of ours by its name, a function that returns a `crossover_jax.Algorithm`, or "FILE:FUNCTION".
-      **keys: any other keys, such as `optimizer`, which may be a function too. Those of a group go into a dict,
-        or have dotted names: `**{"lora.alpha": 32}`.
+      **keys: any other keys, such as `optimizer`, which may be a function too, and the extensions' flags. The keys of a
+        group go into a dict, or have dotted names: `**{"adamw.b2": 0.99}`.
 
     Returns:
       A locked `ConfigDict` with the preset's values and yours, which can still be changed. `train` checks them, drops
@@ -92,9 +90,8 @@ def load_config(
     >>> config.steps, config.crossover.wire, config.crossover.rounds
     (200, 'int4', 3)
     """
-    named = {"model": model, "data": data, "eval_data": eval_data, "lora": lora, "link": link}
-    named |= {"task": task, "algorithm": algorithm}
-    values = {key: value for key, value in named.items() if value is not None} | keys
+    named = {"model": model, "data": data, "eval_data": eval_data, "link": link, "task": task, "algorithm": algorithm}
+    values = {key: value for key, value in (named | keys).items() if value is not None or key not in SHORT}
     overrides = _expand_short_names(config_files.by_dotted_keys(values, "`load_config`"))
     return load(None if config is None else os.fspath(config), overrides).config
 

@@ -9,7 +9,7 @@ AllReduce's learning rate its steps are too small.
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis, given_values, is_open, setting, with_values
 from crossover_jax.trainer.configs.keys import DEFAULTS, FAMILIES, OPTIMIZERS, Plan, optimizer_family
-from crossover_jax.trainer.configs.refusals import refuse_new_run
+from crossover_jax.trainer.configs.refusals import refuse_unused
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.definitions import NO_OPTIMIZER
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
@@ -59,8 +59,6 @@ def share_hyperparameters(config: Plan) -> Plan:
         target = f"{name}.{key}"
         others = [f"{other}.{key}" for other in forms if other != name]
         source = max([target, *others], key=lambda each: setting(config, each).rank)
-        if setting(config, source).origin == "default":  # the variants' defaults differ, and the plain one's wins
-            source = f"{forms[0]}.{key}"
         if source != target:
             config = with_values(config, {target: config[source]}, setting(config, source).origin)
         config = with_values(config, {other: DEFAULTS[other] for other in others})
@@ -80,7 +78,7 @@ def is_used(config: Plan, task: Task) -> bool:
     cause = f"the algorithm {config.algorithm} does not use the optimizer that it is given"
     if unused := [key for key in given_values(config) if key.startswith(groups)]:
         remedy = "build it on that argument, or pass --optimizer=none if it should bring its own"
-        refuse_new_run(config, ["algorithm"], f"{cause}, so {', '.join(unused)} would have no effect: {remedy}.")
+        refuse_unused(config, ["algorithm"], f"{cause}, so {', '.join(unused)} would have no effect: {remedy}.")
     else:
         processes.say(f"note: {cause}")
     return False

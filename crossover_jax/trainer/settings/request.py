@@ -4,32 +4,22 @@ Nothing here depends on devices, on a model's weights or on a stored run, so a c
 """
 
 import contextlib
-import importlib
 import itertools
 import os
+import pkgutil
 
 from ml_collections import ConfigDict
 
-from crossover_jax._base.extensions import ADDED_PRESETS
-from crossover_jax.trainer import configs, models
-from crossover_jax.trainer.configs.config import (
-    basis,
-    freeze,
-    is_given,
-    is_open,
-    setting,
-    with_suggestions,
-    with_values,
-)
+from crossover_jax._base.extensions import INSTALLED
+from crossover_jax.trainer import models
+from crossover_jax.trainer.configs.config import basis, freeze, is_given, is_open, setting, with_values
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, FILES, KEYS, Plan
 from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.configs.values import require_json
-from crossover_jax.trainer.data import DATASETS, DataMissing, search
+from crossover_jax.trainer.data import DataMissing, search
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.models import list_model_options
-
-PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 
 
 def make_request(config: ConfigDict | Plan) -> Plan:
@@ -50,17 +40,11 @@ def merge_layers(config: Plan) -> Plan:
     asks_for_test = is_given(request, "dataset.eval_split") and request.dataset.eval_split == "test"
     if asks_for_test and request.dataset.name == FILES and is_open(request, "dataset.prefer_test"):
         request = with_values(request, {"dataset.prefer_test": True})
-    request = _adapt_preset(request)
     request = _locate_tfds_dataset(_reset_keys_of_other_dataset(request))
-    return _drop_options_of_other_model(_choose_augmentation(request))
-
-
-def _adapt_preset(config: Plan) -> Plan:
-    """Let an extension's preset suggest other values for the user's settings, if it has a function `adapt`."""
-    if (name := basis(config).preset) not in ADDED_PRESETS:
-        return config
-    preset = importlib.import_module(f"{configs.__name__}.{name}")
-    return preset.adapt(config) if hasattr(preset, "adapt") else config
+    for extension in INSTALLED:
+        if extension.suggest:
+            request = pkgutil.resolve_name(extension.suggest)(request)
+    return _drop_options_of_other_model(request)
 
 
 def _keep_pins_of_repeated_run(config: Plan) -> Plan:
@@ -97,14 +81,6 @@ def _locate_tfds_dataset(config: Plan) -> Plan:
             config = with_values(config, {"dataset.data_dir": search.find_data_dir(name, data_dir)})
         if setting(config, "dataset.eval_split").origin not in ("user", "stored"):
             config = with_values(config, {"dataset.eval_split": search.find_eval_split(config.dataset)})
-    return config
-
-
-def _choose_augmentation(config: Plan) -> Plan:
-    """Give a data set of TFDS the augmentation and normalization of the preset's own data set."""
-    if config.task is None and config.dataset.name not in (*DATASETS, FILES):
-        recipe = PRESET_RECIPES.get(basis(config).preset or "", "fashion_mnist")
-        return with_suggestions(config, {"dataset.recipe": recipe})
     return config
 
 

@@ -7,7 +7,6 @@ from jax.sharding import AbstractMesh
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import Plan
-from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.nnx import ModuleTask
@@ -30,9 +29,7 @@ def report_task(config: Plan, task: Task, params: PyTree) -> None:
     processes.say("batch: " + ", ".join(f"{name} {x.dtype}{list(x.shape)}".strip() for name, x in batch.items()))
 
     if isinstance(task, ModuleTask) and task.trains_lora_base:
-        refuse_new_run(
-            config,
-            ["task"],
+        raise ValueError(
             "`wrt` of `nnx_task` must be given for a model with LoRA adapters, got None, which trains its base too: "
             "pass `wrt=nnx.LoRAParam` to train only the adapters, or `wrt=nnx.Param` to train everything.",
         )

@@ -9,11 +9,14 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any
 
+from crossover_jax._base.extensions import list_module_folders
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.held_out import SPLIT_KEYS, describe_eval_data, make_unread_error  # noqa: F401
 from crossover_jax.trainer.tasks.kinds import FILES, Kind, added_kinds, get_task_kind  # noqa: F401  # for callers
 from crossover_jax.trainer.tasks.roles import with_roles
+
+__path__ = [*__path__, *list_module_folders(__name__)]
 
 
 def make_task(config: Plan, *, with_data: bool = True) -> Task:

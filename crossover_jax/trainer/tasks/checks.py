@@ -7,7 +7,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -32,17 +32,11 @@ PyTree = Any
 SAMPLE_SIZE = 1024  # examples from which the mean weight is estimated
 
 
-def _raise(message: str) -> None:
-    raise ValueError(message)
-
-
-def complete_task(task: Task, rows: int, seed: int = 0, refuse: Callable[[str], None] = _raise) -> Task:
+def complete_task(task: Task, rows: int, seed: int = 0) -> Task:
     """Validate a task, convert its data to `Split`s, and fill in its mean loss weight and frozen digest.
 
-    Raises `ValueError` for a mistake, and calls `refuse` for one with which the task could still run.
-
     `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` is
-    the config's.
+    the config's. Raises `ValueError` for a mistake.
     """
     variables = jax.eval_shape(partial(first_variables, task, 0))
     _check_variables(variables)
@@ -58,7 +52,7 @@ def complete_task(task: Task, rows: int, seed: int = 0, refuse: Callable[[str], 
     variables = variables._replace(frozen=jax.tree.map(to_shape_dtype, task.frozen))
     trace, terms = _trace_loss(task, variables, train_data.shapes(rows), train=True)
     if _has_fixed_noise(trace):
-        refuse(
+        raise ValueError(
             "the task's loss must draw random numbers from its argument `key`, got a fixed seed such as `nnx.Rngs(0)`, "
             "with which dropout repeats one mask at every step: use `key`, or with `nnx_task` write "
             "`loss(model, batch, rngs)`. Draw numbers that should stay the same outside of the loss."
@@ -84,7 +78,7 @@ def complete_task(task: Task, rows: int, seed: int = 0, refuse: Callable[[str], 
     return with_writes(task, written_names(trace, variables, new))
 
 
-def with_coupling(task: Task, batch_size: int, *, num_workers: int, refuse: Callable[[str], None]) -> Task:
+def with_coupling(task: Task, batch_size: int, *, num_workers: int) -> Task:
     """Set `couples_examples` if the traced evaluation loss of an example may depend on others in its batch."""
     if task.couples_examples is not None:
         return task
@@ -115,12 +109,11 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, refuse: Call
         try:
             traced(size)
         except ValueError as error:
-            refuse(
+            raise ValueError(
                 f"the task's loss must accept a batch of {size} held-out examples, since padding would change a loss "
                 f"that couples them, but {error} Choose a --config.eval_batch_size that it accepts and that divides "
                 f"{len(task.eval_data)}, or give the task `couples_examples=False` if its examples are independent."
-            )
-            return task
+            ) from error
     return dataclasses.replace(task, couples_examples=True)
 
 

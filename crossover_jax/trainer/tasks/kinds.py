@@ -7,14 +7,12 @@ import contextlib
 import os
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax._base.extensions import INSTALLED
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import FILES, Plan
-from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.task import Task
@@ -63,14 +61,14 @@ class Kinds(NamedTuple):
     """The kinds of task that an extension adds, with what the trainer asks before it knows a run's kind.
 
     Attributes:
-      of_config: the kind of a run that has neither a user's task nor a built-in data set, or None if it is not its own.
+      of_config: the kind of a run that has neither a user's task nor a built-in data set.
       choose_preset: the preset for the settings of a command without --config, by dotted keys; or None.
       pin: fixes the inputs that could change under a run. All processes call it.
       collect_facts: the properties of a run on which the `Reader`s of the extension's keys depend.
       start_from_export: `(record, export, base)` gives the record of a run that begins from an export, or None.
     """
 
-    of_config: Callable[[Plan], Kind | None]
+    of_config: Callable[[Plan], Kind]
     choose_preset: Callable[[Mapping[str, Any]], str | None]
     pin: Callable[[Plan], Plan]
     collect_facts: Callable[[Plan, Task], dict[str, Any]]
@@ -88,8 +86,7 @@ def get_task_kind(config: Plan) -> Kind:
     if config.dataset.name in data.DATASETS:
         return BUILTIN
     for kinds in added_kinds():
-        if kind := kinds.of_config(config):
-            return kind
+        return kinds.of_config(config)
     raise ValueError(
         f"`config.dataset.name` must be one of {', '.join(data.DATASETS)}, got {config.dataset.name}, which no "
         "installed extension reads: pass --task with a function that reads your data."
@@ -109,15 +106,14 @@ def complete_for_config(task: Task, config: Plan) -> Task:
     with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         seed = config.seed
-    return complete_task(task, rows=rows, seed=seed, refuse=partial(refuse_new_run, config, ["task"]))
+    return complete_task(task, rows=rows, seed=seed)
 
 
 def _make_user_task(config: Plan, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
     task = complete_for_config(own.make_task(config), config)
     with recording_reads():
-        refuse = partial(refuse_new_run, config, ["task"])
-        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers, refuse=refuse)
+        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers)
     widened = with_master_weights(task) if config.master_weights else task
     if widened is not task:
         processes.say("note: the task's 16-bit parameters have float32 master weights, which are trained and sent")

@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 from typing import Any
 
-from crossover_jax.commands.plain_flags import format_flag
+from crossover_jax.commands.plain_flags import ADDED_FLAGS, format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
 from crossover_jax.trainer.configs.config import setting
@@ -103,7 +103,7 @@ def _flags_for_the_task(config: Plan) -> list[str]:
         "model.name": config.model.name != defaults.model.name,
         "dataset.name": config.dataset.name == "files",
         "dataset.eval_data": config.dataset.eval_data is not None,
-        "lora.rank": config.get("lora.rank") is not None,
+        **{key: config[key] is not None for flag in ADDED_FLAGS for key in flag.keys},
         "label_smoothing": config.label_smoothing != 0,
     }
     # `data_dir` is not checked, because launch files set it.

@@ -8,9 +8,10 @@ import pytest
 from PIL import Image
 
 from crossover_jax import trainer
-from crossover_jax.finetuning.tasks.images import classify, inspection, pretrained
+from crossover_jax.finetuning.tasks.images import inspection, pretrained
 from crossover_jax.finetuning.tasks.images.training import shared_settings
 from crossover_jax.trainer import export, tasks, train
+from crossover_jax.trainer.tasks.images import classify
 from tests.finetuning.hub_server import hub  # noqa: F401  # a fixture
 from tests.finetuning.images import resnets
 from tests.finetuning.images.labelled import check_labels_and_count, pack_images, pictures, write

@@ -13,11 +13,12 @@ import numpy as np
 import orbax.checkpoint as ocp
 import pytest
 
-from crossover_jax.finetuning.configs import images
 from crossover_jax.finetuning.huggingface import hub
-from crossover_jax.finetuning.tasks.images import classify, pretrained
+from crossover_jax.finetuning.tasks.images import pretrained
 from crossover_jax.trainer import export, tasks, train
+from crossover_jax.trainer.configs import images
 from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.tasks.images import classify
 from tests.finetuning.images import resnets
 from tests.released.archives import unpack_archive
 from tests.trainer import photos

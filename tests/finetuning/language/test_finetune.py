@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from crossover_jax.finetuning import generate
-from crossover_jax.finetuning.configs import finetune
 from crossover_jax.finetuning.models import layers
 from crossover_jax.finetuning.tasks import language
 from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.export import export
 from crossover_jax.trainer.train import train
 from tests.finetuning.language import tiny

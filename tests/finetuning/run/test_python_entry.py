@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from crossover_jax import trainer
-from crossover_jax.finetuning.configs import finetune
 from crossover_jax.trainer.cli import train as command
+from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import make_request

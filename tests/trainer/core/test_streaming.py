@@ -45,14 +45,14 @@ def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, stre
     assert not resolved().stream
 
 
-def test_error_feedback_that_diverges_is_refused_unless_the_run_has_begun_with_it():
-    config = configured(RUN | {"diloco.error_decay": 1.0})
+def test_error_feedback_that_diverges_is_refused():
     with pytest.raises(ValueError, match=r"`config.diloco.error_decay` must be at most 0.95 with the wire int2, got 1"):
-        resolve_without_task(config)
-    stored = StoredSettings(
-        complete_recorded_values(migrate_whole_config({"algorithm": "diloco", "diloco.error_decay": 1.0}))
-    )
-    keys = resolve_without_task(config, recorded=stored).diloco
+        resolve_without_task(configured(RUN | {"diloco.error_decay": 1.0}))
+
+
+def test_a_stored_run_keeps_its_outer_steps():
+    stored = StoredSettings(complete_recorded_values(migrate_whole_config({"algorithm": "diloco"})))
+    keys = resolve_without_task(configured(RUN), recorded=stored).diloco
     assert (keys.stream, keys.refuse_outliers) == (False, False)
 
 

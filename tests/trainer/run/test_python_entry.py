@@ -15,7 +15,7 @@ import yaml
 from hypothesis import strategies as st
 
 from crossover_jax import trainer
-from crossover_jax.migrations.configs import NOW_TRUE
+from crossover_jax.migrations.configs import NEW_DEFAULTS
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.settings.checks import as_json, config_of, flat_settings
@@ -132,7 +132,7 @@ def values_for(key):
 # These choose a shipped config, exclude each other, or are paths.
 PLAIN_KEYS = sorted(set(flat_settings(default.get_config())) - {"task", "algorithm", "link", "epochs", "model.name"})
 # Read as a stored run's, these can change by migration.
-PLAIN_KEYS = [key for key in PLAIN_KEYS if key not in (*NOW_TRUE, "muon.version")]
+PLAIN_KEYS = [key for key in PLAIN_KEYS if key not in NEW_DEFAULTS]
 
 
 @hypothesis.settings(max_examples=5)
@@ -150,15 +150,21 @@ def test_a_config_survives_flags_files_and_records(tmp_path_factory, data):
         assert as_json(make_request(trainer.load_config(folder / name))) == settings
 
 
-@pytest.mark.parametrize("key", NOW_TRUE)
-def test_an_earlier_default_in_a_file_counts_only_where_the_algorithm_reads_it(key, tmp_path):
+@pytest.mark.parametrize(
+    ("key", "earlier"),
+    [
+        *((key, False) for key in ("crossover.all_pairs", "crossover_overlap.all_pairs", "diloco.refuse_outliers")),
+        *(("crossover_overlap.peers", 3), ("gossip_adamw.b2", 0.99), ("oracle_adamw.b2", 0.99)),
+    ],
+)
+def test_an_earlier_default_in_a_file_counts_only_where_the_run_reads_it(key, earlier, tmp_path):
     def read_back(values):
         settings = as_json(make_request(trainer.load_config("fashion_mnist", **values)))
         (tmp_path / "config.json").write_text(json.dumps(settings))
         return as_json(make_request(trainer.load_config(tmp_path / "config.json")))[key]
 
-    assert read_back({key: False, **NOW_TRUE[key]}) is False
-    assert read_back({key: False, "algorithm": "allreduce"}) is True
+    assert read_back({key: earlier, **NEW_DEFAULTS[key][1]}) == earlier
+    assert read_back({key: earlier, "algorithm": "allreduce"}) == flat_settings(default.get_config())[key] != earlier
 
 
 def test_arrays_are_read_as_a_list_of_their_rows_is():

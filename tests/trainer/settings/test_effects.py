@@ -1,4 +1,4 @@
-"""A setting that cannot act is named at the start of the run, and a run of version 0.4 goes on as it began."""
+"""A setting that cannot act is named at the start of the run."""
 
 import dataclasses
 import json
@@ -93,17 +93,17 @@ def test_a_stored_or_repeated_run_is_refused_only_for_a_new_mistake(capsys):
     for earlier in ("stored", "repeated"):
         set_basis(config, **{"stored": {}, "repeated": None, earlier: {"label_smoothing": 0.1}})
         check_unread(config, None, {"model.options.width"})
-        assert "goes on as it began" in capsys.readouterr().out
+        assert "WARNING: --config.label_smoothing=0.1 has no effect" in capsys.readouterr().out
     config.label_smoothing = 0.2
     with pytest.raises(ValueError, match="has not read it"):
         check_unread(config, None, {"model.options.width"})
 
 
-def test_a_sweep_s_cell_may_have_the_options_of_other_arms(capsys):
+def test_a_run_that_shares_its_flags_may_have_the_options_of_others(capsys):
     config = load_config(**TASK | {"model.options.depth": 3})
-    set_basis(config, is_sweep_cell=True)
+    set_basis(config, shares_flags=True)
     report(config)
-    assert "outside of a sweep" in capsys.readouterr().out
+    assert "WARNING: --config.model.options.depth=3 has no effect" in capsys.readouterr().out
 
 
 def test_the_preset_s_unused_keys_are_named(capsys):

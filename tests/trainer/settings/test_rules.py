@@ -12,7 +12,6 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.settings.checks import as_json, check_values
-from crossover_jax.trainer.settings.effects import _describe_choices
 from crossover_jax.trainer.settings.loading import SHIPPED
 from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer.settings.resolving import get_stable_values, resolve_for_hosts
@@ -109,10 +108,9 @@ def test_every_number_has_a_check():
                 check_values(changed)
 
 
-@pytest.mark.parametrize("command", [{}, {"data": "photos"}], ids=str)
-def test_a_run_that_began_with_a_value_that_is_refused_today_goes_on_with_a_warning(command):
-    values = get_stable_values(load_config(**command))
-    key = f"{values['optimizer']}.weight_decay"
-    given = {key.removeprefix("gossip_"): -1.0}
-    config = resolve_for_hosts(load_config(**command, **given), recorded=StoredSettings(values | {key: -1.0}, given))
-    assert f"WARNING: this run keeps {key}=-1.0" in "".join(_describe_choices(config))
+def test_a_stored_run_goes_on_only_with_values_that_a_new_one_may_have():
+    values = get_stable_values(load_config())
+    stored = StoredSettings(values | {"sgd.weight_decay": -1.0}, {"sgd.weight_decay": -1.0})
+    with pytest.raises(ValueError, match=r"`config.sgd.weight_decay` must be finite and at least 0, got -1.0"):
+        resolve_for_hosts(load_config(**stored.given), recorded=stored)
+    assert resolve_for_hosts(load_config(**{"sgd.weight_decay": 0.0}), recorded=stored).sgd.weight_decay == 0

@@ -1,5 +1,6 @@
 """`nnx_task` trains models as people write them, and as a plain Flax loop does."""
 
+import contextlib
 from functools import partial
 
 import jax
@@ -153,10 +154,9 @@ def test_only_noise_that_no_argument_of_the_loss_changes_is_refused(name):
 
     variables, data = trainer.Variables(np.float32(1), np.int32(0)), np.arange(32, dtype=np.int32)
     task = trainer.Task(init=lambda key: variables, loss=noisy, train_data=data, eval_data=data)
-    refusals = []
-    with jax.numpy_dtype_promotion("standard"):
-        complete_task(task, 4, refuse=refusals.append)
-    assert len(refusals) == name.startswith("fixed")
+    refusal = pytest.raises(ValueError, match="repeats one mask") if "fixed" in name else contextlib.nullcontext()
+    with jax.numpy_dtype_promotion("standard"), refusal:
+        assert complete_task(task, 4).mean_weight == 1
 
 
 def test_the_loss_is_given_only_what_it_requires():

@@ -17,7 +17,7 @@ from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import as_size, total_bytes
-from crossover_jax.trainer.planning.admission import enforce_verdict, make_task_to_compile
+from crossover_jax.trainer.planning.admission import advising, enforce_verdict, make_task_to_compile
 from crossover_jax.trainer.planning.programs import DoesNotFit
 from crossover_jax.trainer.planning.verdicts import Verdict, require_room_for_state
 from crossover_jax.trainer.settings.layout import planned_language_task
@@ -40,10 +40,8 @@ def check_before_download(config: Plan, cluster: Cluster, devices: Sequence[jax.
         task = make_task_to_compile(config, cluster)
         run = AbstractIsland(config, task, devices, num_steps=count_steps(config, task.train_data))
         footprint = IslandFootprint(config, task, cluster)
-    try:
+    with advising(config, task, cluster):
         phases = run.compile_island(footprint.island)
-    except DoesNotFit as error:
-        raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
     enforce_verdict(verdicts.judge(phases, config, task, cluster), cluster)
     with processes.agreement():
         _require_room_on_host(footprint, config, is_offloaded=phases["is_offloaded"])
@@ -84,10 +82,8 @@ def must_offload(compile_step: Callable[[], jax.stages.Compiled], config: Plan, 
 def _require_room_for_state(footprint: IslandFootprint, config: Plan, task: Task, cluster: Cluster) -> None:
     """Raise `DoesNotFit`, with suggestions, if weights and optimizer state alone exceed device or host memory."""
     held_bytes = footprint.held(config.inner.fsdp).total
-    try:
+    with advising(config, task, cluster):
         require_room_for_state(held_bytes, cluster)
-    except DoesNotFit as error:
-        raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
     _require_room_on_host(footprint, config, is_offloaded=footprint.island.is_offloaded(held_bytes))
 
 

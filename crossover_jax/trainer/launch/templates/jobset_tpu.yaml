@@ -6,7 +6,7 @@
 #   IMAGE  built from the Dockerfile that comes with this file, with ACCELERATOR=tpu
 #   CLAIM  a PersistentVolumeClaim that many nodes may mount (ReadWriteMany), with the prepared data in data/
 #   RUN    names the folder of this run
-#   FLAGS  go to `train`, such as '--model=NAME --data=/shared/chat.jsonl --lora=16'; none: Fashion-MNIST
+#   FLAGS  go to `train`, such as '--model=NAME --data=/shared/chat.jsonl'; none: Fashion-MNIST
 #
 # For a gated model of the Hub: kubectl create secret generic huggingface --from-file=token=FILE
 #
