@@ -192,7 +192,10 @@ def test_none_on_the_command_line_is_what_the_config_calls_none(tmp_path):
     ("given", "left"),
     [
         ({"algorithm": "outer", "outer.overlap": True, "period": 16}, {"crossover.rounds": 1, "crossover.wire": None}),
-        ({"optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}, {"adamw.weight_decay": 5e-4}),
+        (
+            {"optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1},
+            {"adamw.weight_decay": 5e-4, "gossip_adamw.b2": 0.99},
+        ),
         ({"checkpoint.every": None}, {"checkpoint.keep": default.get_config().checkpoint.keep}),
     ],
     ids=str,
@@ -208,7 +211,9 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left
     unread = "crossover." if "algorithm" in given else "adamw." if "optimizer" in given else "checkpoint.keep"
-    assert all(now[key] == value for key, value in before.items() if key not in given and not key.startswith(unread))
+    assert all(
+        now[key] == value for key, value in before.items() if key not in given | left and not key.startswith(unread)
+    )
 
 
 @pytest.mark.parametrize(

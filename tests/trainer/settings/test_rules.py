@@ -78,7 +78,7 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
         (
             {"task": "mine.py"},
             {"optimizer": "adamw", "schedule.learning_rate": 1e-3, "adamw.b2": 0.999, "adamw.weight_decay": 0.01}
-            | {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4},
+            | {"gossip_adamw.b2": 0.95, "gossip_adamw.weight_decay": 5e-4},
         ),
     ],
     ids=range(4),
