@@ -15,13 +15,15 @@ COLOURS |= {"ddp": "#d9532b", "powersgd": "#e0a020", "decent": "#2a9d6f", "local
 
 
 def draw(rows: Sequence[Row], path: pathlib.Path) -> None:
-    title = f"A small decoder on {rows[0]['hosts']} emulated CPU hosts"
+    title = f"A small decoder on {rows[0]['hosts']} emulated CPU hosts" + "; dashed lines have Muon" * any(
+        row["arm"].endswith("_muon") for row in rows
+    )
     links = list_values(rows, "link")
     with svg.plain_style(font_size=13):
-        figure = svg.figure_of_size(900, 520, ground="white")
+        figure = svg.figure_of_size(900, 640, ground="white")
         figure.set_layout_engine("constrained")
         figure.suptitle(title, fontweight="bold")
-        panels = figure.subplots(2, len(links), sharex="col", sharey="row", squeeze=False)
+        panels = figure.subplots(2, len(links), sharex="col", sharey="row", squeeze=False, height_ratios=(1, 1.3))
         for link, (curves, bars) in zip(links, panels.T, strict=True):
             _draw_link(rows, link, curves, bars)
         panels[0, 0].set_ylabel("final held-out loss")
@@ -36,9 +38,11 @@ def _draw_link(rows: Sequence[Row], link: float, curves: Axes, bars: Axes) -> No
     for name, arm in ARMS.items():
         if select(rows, arm=name, link=link):
             _, seconds, losses = np.mean([read_runs(rows, name, link, seed) for seed in seeds], axis=0).T
-            curves.plot(np.geomspace(*seconds, 20), np.linspace(*losses, 20), "o-", color=COLOURS[name], markevery=19)
+            colour, has_muon = COLOURS[name.removesuffix("_muon")], name.endswith("_muon")
+            line = "s--" if has_muon else "o-"
+            curves.plot(np.geomspace(*seconds, 20), np.linspace(*losses, 20), line, color=colour, markevery=19)
             needed = seconds_to_target(rows, name, link).mean()
-            bars.bar_label(bars.barh(arm.label, needed, color=COLOURS[name]), [f"{needed:.0f} s"], padding=4)
+            bars.bar_label(bars.barh(arm.label, needed, color=colour), [f"{needed:.0f} s"], padding=4)
     curves.set_title(f"{select(rows, link=link)[0]['mbit']:g} Mbit/s, like {link:g} Gbit/s for Llama 8B")
     curves.grid(color="#e4e4e4", linewidth=0.7)
     bars.set_xlabel("seconds of training; bars: to the dotted loss")

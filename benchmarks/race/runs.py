@@ -1,4 +1,4 @@
-"""The two races, their arms, and what describes one run."""
+"""The races, their arms, and what describes one run."""
 
 import json
 import pathlib
@@ -28,7 +28,7 @@ class Race(NamedTuple):
     arms: dict[str, Arm]
 
 
-# Naming a key of AdamW keeps --link from replacing that optimizer, which all other arms have, by Muon.
+# Naming a key of AdamW keeps --link from replacing that optimizer, which its rivals have, by Muon.
 AUTO = {"link": "auto", "adamw.b2": 0.99}
 AUTO_BY_LINK = {FAST: {}, SLOW: {}}  # it chooses anew on each
 MUON = {"optimizer": "muon", "muon.weight_decay": 0.3}  # the trainer's own decay for runs so short
@@ -47,6 +47,24 @@ ARMS = {
     "powersgd": Arm("DDP, PowerSGD", "in_torch", 0.008, {"bucket_mb": 25, "rank": 8}),
     "decent": Arm("Decent-DP", "in_torch", 0.016, {"bucket_mb": 25}),
     "local_sgd": Arm("PyTorch's local SGD", "in_torch", 0.016, {}, by_link=PERIOD_BY_LINK),
+}
+MUON_PERIOD_BY_LINK = {FAST: {"options": {"period": 8}}, SLOW: {"options": {"period": 16}}}
+
+
+def with_muon(arm: Arm, learning_rate: float, steps: tuple[int, int] = (150, 300), **fields: Any) -> Arm:
+    options = {key: value for key, value in arm.options.items() if not key.startswith("adamw.")}
+    options |= MUON if arm.program == "in_jax" else {}
+    return arm._replace(label=f"{arm.label}, Muon", learning_rate=learning_rate, options=options, steps=steps, **fields)
+
+
+ARMS |= {
+    "default_muon": with_muon(ARMS["default"], 0.032),
+    "auto_muon": with_muon(ARMS["auto"], 0.064),
+    "int8_muon": with_muon(ARMS["int8"], 0.032),
+    "ddp_muon": with_muon(ARMS["ddp"], 0.032),
+    "powersgd_muon": with_muon(ARMS["powersgd"], 0.032, (200, 400)),
+    "decent_muon": with_muon(ARMS["decent"], 0.064),
+    "local_sgd_muon": with_muon(ARMS["local_sgd"], 0.032, by_link=MUON_PERIOD_BY_LINK),
 }
 # Short runs without a limit, of which only the step time counts.
 CONTROLS = {

@@ -85,7 +85,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # which would miss an edit within a second
-    monkeypatch.setattr(command, "train", mock_train)
+    monkeypatch.setattr("crossover_jax.sweeps.train.train", mock_train)
     monkeypatch.setattr(page, "_figures", lambda *_: [])
     monkeypatch.setattr(command, "join_processes", lambda *_, **__: None)
     write("count.txt", "0")
@@ -164,7 +164,7 @@ def test_a_cell_names_a_file_that_changes_after_its_own_start(name, capsys, monk
         FILES[name](1)
     first, second = missing_cells(capsys, "--seeds=2")
     assert train(first) is None
-    monkeypatch.setattr(command, "train", train_after_an_edit)
+    monkeypatch.setattr("crossover_jax.sweeps.train.train", train_after_an_edit)
     assert f"{name} must stay as it was" in train(second)
 
 

@@ -583,13 +583,12 @@ def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path):
     ],
     ids=repr,
 )
-def test_a_mistake_is_a_sentence_and_a_bug_a_traceback(raised, expected, tmp_path, monkeypatch):
+def test_a_mistake_is_a_sentence_and_a_bug_a_traceback(raised, expected, tmp_path):
     def fail(*args, **kwargs):
         raise raised
 
-    monkeypatch.setattr(train_command, "train", fail)
     with pytest.raises(type(raised) if expected is None else SystemExit) as error:
-        train_command.main([f"--workdir={tmp_path}"])
+        train_command.main([f"--workdir={tmp_path}"], train=fail)
     assert expected is None or error.value.code == expected
 
 
@@ -597,10 +596,9 @@ def test_a_mistake_is_a_sentence_and_a_bug_a_traceback(raised, expected, tmp_pat
 def test_without_a_workdir_each_start_gets_a_new_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     used = []
-    monkeypatch.setattr(train_command, "train", lambda config, workdir, **_: used.append(workdir))
     monkeypatch.setattr(train_command.time, "strftime", lambda form: {"%Y%m%d": "20270102", "%H%M%S": "030405"}[form])
-    train_command.main(["--config=lm"])
-    train_command.main(["--config=lm"])
+    for _ in range(2):
+        train_command.main(["--config=lm"], train=lambda config, workdir, **_: used.append(workdir))
     assert list(map(str, used)) == ["runs/lm-20270102-030405", "runs/lm-20270102-030405-2"]
 
 

@@ -720,13 +720,12 @@ def test_without_checkpoints_sigterm_leaves_nothing(config, tmp_path):
 
 @pytest.mark.filterwarnings("ignore:the load_module:DeprecationWarning")  # of ml_collections
 @pytest.mark.parametrize(("more", "code"), [([], os.EX_TEMPFAIL), (["--config.checkpoint.every=None"], 143)])
-def test_a_preempted_run_says_start_again_by_its_exit_code_if_it_can(more, code, tmp_path, monkeypatch, capsys):
+def test_a_preempted_run_says_start_again_by_its_exit_code_if_it_can(more, code, tmp_path, capsys):
     def fail(*args, **kwargs):
         raise train.Preempted("ended at step 3")
 
-    monkeypatch.setattr(train_command, "train", fail)
     with pytest.raises(SystemExit) as error:
-        train_command.main([f"--workdir={tmp_path}", *more])
+        train_command.main([f"--workdir={tmp_path}", *more], train=fail)
     assert error.value.code == code
     assert capsys.readouterr().out == "ended at step 3\n"
 

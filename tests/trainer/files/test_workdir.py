@@ -53,7 +53,7 @@ from crossover_jax.trainer.cli import train
 def kill_in_the_fourth(step):
     if step.number == 4:
         os.kill(os.getpid(), signal.SIGKILL)
-train.main(sys.argv[1:], on_step=kill_in_the_fourth)
+train.main(sys.argv[1:], train=lambda *args, **options: train.train(*args, **options, on_step=kill_in_the_fourth))
 """
 
 
