@@ -45,6 +45,7 @@ def old_loss(name, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["0.3-task", "0.4-photos", pytest.param("0.3-differences", marks=pytest.mark.slow)])
+@pytest.mark.finetuning
 def test_an_old_export_has_the_loss_on_its_card(old_loss, capsys):
     shutil.rmtree("run")
     assert run_eval(capsys, "exported", "--trust_code")["loss"] == old_loss

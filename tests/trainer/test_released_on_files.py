@@ -27,6 +27,7 @@ from tests.released import make, sources
 from tests.released.archives import unpack_archive
 from tests.trainer.helpers import read_rows
 
+pytestmark = pytest.mark.finetuning
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = where_installed(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]

@@ -117,6 +117,7 @@ def test_a_shipped_config_has_a_name(name):
         ("finetune", ["--config=finetune:lora"]),
     ],
 )
+@pytest.mark.finetuning
 def test_a_file_that_is_named_like_a_preset_is_not_executed(name, words, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     pathlib.Path("a.txt").write_text("Some text.")

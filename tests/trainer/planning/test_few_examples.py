@@ -18,6 +18,7 @@ def cluster_of(num_devices):
 @pytest.mark.parametrize(
     ("key", "count", "part"), [(None, 512, "device"), ("num_workers", 64, "worker"), ("batch_size", 256, "batch row")]
 )
+@pytest.mark.finetuning
 def test_images_name_what_makes_their_batch_large(key, count, part, capsys):
     def fitted_epochs(count):
         cluster = ONE_DEVICE if key else cluster_of(count)
@@ -32,6 +33,7 @@ def test_images_name_what_makes_their_batch_large(key, count, part, capsys):
     assert "WARNING" not in capsys.readouterr().out
 
 
+@pytest.mark.finetuning
 def test_epochs_of_the_users_and_a_single_device_get_no_warning(capsys):
     fitting.fit_to_examples(unfitted(cluster_of(512), config="images", epochs=100), 300, cluster_of(512))
     assert fitting.fit_to_examples(unfitted(ONE_DEVICE, config="images"), 10, ONE_DEVICE).epochs > 30

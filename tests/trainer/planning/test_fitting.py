@@ -41,12 +41,14 @@ def unfitted(cluster, stored=None, **keys):
         (40, 1, 1, {"steps": 5}, (32, 10)),
     ],
 )
+@pytest.mark.finetuning
 def test_images_get_steps_first_and_then_full_devices(num_images, hosts, devices, keys, expected):
     cluster = ONE_DEVICE._replace(num_hosts=hosts, devices_per_host=devices)
     config = fitting.fit_to_examples(unfitted(cluster, config="images", **keys), num_images, cluster)
     assert (config.batch_size, config.epochs) == expected
 
 
+@pytest.mark.finetuning
 def test_a_stored_run_keeps_its_recipe():
     stored = as_json(resolved(ONE_DEVICE, config="images"))
     assert as_json(fitting.fit_to_examples(unfitted(ONE_DEVICE, stored, config="images"), 40, ONE_DEVICE)) == stored

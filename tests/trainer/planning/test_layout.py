@@ -18,6 +18,7 @@ def layout(config):
     return config.num_workers, config.inner.fsdp, config.micro_batches
 
 
+@pytest.mark.finetuning
 def test_a_suggested_batch_grows_until_the_devices_divide_it():
     sizes = lambda config: (config.batch_size, config.eval_batch_size)
     assert sizes(fill_sizes(load_config("images"), num_hosts=2, devices_per_host=8)) == (32, 32)

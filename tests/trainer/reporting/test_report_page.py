@@ -120,7 +120,7 @@ def test_only_settings_that_the_runs_have_used_differ(tmp_path):
     write_run(tmp_path / "b", **gossip, overlap=False)
     (table,) = Page(report_page.settings(report_page.read_runs([tmp_path / "a", tmp_path / "b"]))).tables
     assert table[1:] == [
-        ["adamw.b2", "0.9", "0.99"],
+        ["adamw.b2", "0.9", "0.95"],
         ["algorithm", "allreduce", "crossover_overlap"],
         ["optimizer", "adamw", "gossip_adamw"],
         ["overlap", "", "False"],

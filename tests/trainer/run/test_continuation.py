@@ -3,6 +3,7 @@
 import pathlib
 import re
 import sys
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -169,6 +170,6 @@ def test_a_complete_run_does_not_pass_its_results_off_as_new_ones(value, rate, k
 def test_a_stopped_run_names_the_folder_that_it_has_chosen(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit):
-        main([f"--task={line.__file__}", "--config.simulate=yes"], on_step=sigterm_at(1))
+        main([f"--task={line.__file__}", "--config.simulate=yes"], train=partial(trainer.train, on_step=sigterm_at(1)))
     (workdir,) = (tmp_path / "runs").iterdir()
     assert f"the same command with --workdir=runs/{workdir.name} goes on" in capsys.readouterr().out

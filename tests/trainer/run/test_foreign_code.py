@@ -192,6 +192,7 @@ def load_foreign_config(key, plant):
 
 @pytest.mark.parametrize("key", ["algorithm", "optimizer"])
 @pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight"])
+@pytest.mark.finetuning
 def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
     config = load_foreign_config(key, plant)
     starts = {

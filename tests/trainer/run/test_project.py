@@ -107,6 +107,7 @@ def test_the_current_folder_stands_in_for_a_lost_project_only_with_the_same_file
         "--data=photos --model=mlp --config.model.options.image_size=4",
     ],
 )
+@pytest.mark.finetuning
 def test_train_eval_and_export_take_the_files_of_a_moved_project_from_another_folder(words, tmp_path, capsys):
     np.save("mean.npy", np.full((2, 2), 0.5))
     run_command(f"{words} {SHORT} --workdir=run")

@@ -100,6 +100,7 @@ def test_a_mistake_raises_instead_of_exiting(arguments, message):
 
 
 @pytest.mark.parametrize(("loaded", "later", "rate"), [(None, 4, 2e-4), (4, None, 2e-5)])
+@pytest.mark.finetuning
 def test_the_rate_follows_a_rank_that_is_set_afterwards(loaded, later, rate):
     config = trainer.load_config("finetune", lora=loaded)
     config.lora.rank = later

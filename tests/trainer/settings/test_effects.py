@@ -44,6 +44,7 @@ TEXT = {"model": "decoder", "data": "book.txt"}
         (TEXT, {"dataset.classes": "a,b", "model.revision": "v2"}),
     ],
 )
+@pytest.mark.finetuning
 def test_exactly_the_settings_without_effect_are_named(keys, unread, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     for split in ("train", "val"):
@@ -81,6 +82,7 @@ def report(config, num_steps=5):
     ],
     ids=range(7),
 )
+@pytest.mark.finetuning
 def test_a_run_that_would_not_do_what_a_setting_asks_is_refused(keys, message, remedy):
     with pytest.raises(ValueError, match=message):
         report(load_config(**TASK | keys))
@@ -129,6 +131,7 @@ def test_a_flag_of_another_command_is_named(capsys):
     ],
     ids=range(5),
 )
+@pytest.mark.finetuning
 def test_a_command_that_version_0_4_misread_resumes_by_its_stored_config_again_and_again(keys, stored, tmp_path):
     values = as_json(resolve_for_hosts(load_config(**keys))) | stored
     (path := tmp_path / "config.json").write_text(json.dumps(values))

@@ -35,6 +35,7 @@ SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, 
         ({"task": "mine.py", "data": "rows.csv"}, ("gossip_adamw", 0.999, 0.01)),
     ],
 )
+@pytest.mark.finetuning
 def test_adam_has_the_same_hyperparameters_whoever_names_it(keys, expected):
     config = resolve_for_hosts(load_config(**keys))
     assert (config.optimizer, config[config.optimizer].b2, config[config.optimizer].weight_decay) == expected
@@ -66,6 +67,7 @@ def test_a_config_file_stands_alone_and_its_error_has_a_line(text, message):
     ("key", "value"),
     [("epochs", 5), ("algorithm", "sgp"), ("task", line.make_task()), ("data", pathlib.Path("a.txt")), ("steps", 1e3)],
 )
+@pytest.mark.finetuning
 def test_an_assignment_is_an_argument(key, value):
     config = load_config("lm")
     setattr(config, key, value)

@@ -50,6 +50,7 @@ def select_cases(*, of_islands):
 
 
 @pytest.mark.parametrize("case", select_cases(of_islands=False))
+@pytest.mark.finetuning
 def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     check_case(case, tmp_path, monkeypatch)
 

@@ -118,6 +118,7 @@ def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
 
 
 @pytest.mark.parametrize(("start", "hosts"), list(zip(STARTS, itertools.cycle([3, 1]))), ids=str)
+@pytest.mark.finetuning
 def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
     expected = get_stable_values(load_config(**start), hosts=hosts)
     plan = resolve_for_hosts(load_config(**start), hosts)
@@ -132,6 +133,7 @@ def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
 @pytest.mark.parametrize(
     "start", [STARTS[1], STARTS[5], STARTS[7] | {"gossip_adamw.b1": 0.5, "adamw.weight_decay": 0.25}], ids=str
 )
+@pytest.mark.finetuning
 def test_another_algorithm_keeps_every_shared_hyperparameter(start):
     def shared(config):
         values = get_stable_values(config)
@@ -160,6 +162,7 @@ def test_another_algorithm_keeps_every_shared_hyperparameter(start):
         ("--config=lm --config.num_workers=None", "--config.seed=1"),
     ],
 )
+@pytest.mark.finetuning
 def test_a_run_s_config_stands_for_its_command_also_on_other_hosts(first, flag):
     store(parse_command(*first.split()))
     assert get_stable_values(parse_command("--config=config.json", flag), hosts=2) == get_stable_values(
@@ -167,6 +170,7 @@ def test_a_run_s_config_stands_for_its_command_also_on_other_hosts(first, flag):
     )
 
 
+@pytest.mark.finetuning
 def test_an_edit_of_a_run_s_config_is_the_user_s():
     start = {"model": "llama", "data": "chat.jsonl"}
     store(load_config(**start))

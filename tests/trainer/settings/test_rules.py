@@ -27,6 +27,7 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=str)
+@pytest.mark.finetuning
 def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
     rng = random.Random(str(command))
     hosts = rng.choice([1, 4])
@@ -45,6 +46,7 @@ def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=str)
+@pytest.mark.finetuning
 def test_all_forms_of_adamw_have_the_same_hyperparameters(command):
     def hyperparameters(optimizer, **keys):
         values = get_stable_values(load_config(**command | keys | {"optimizer": optimizer}))

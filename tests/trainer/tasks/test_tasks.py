@@ -356,6 +356,7 @@ def test_an_example_of_another_shape_is_named():
         ("def make_task(config): raise KeyError(config.lora.rank)", {"lora__rank": 4}, "line 1: KeyError: 4"),
     ],
 )
+@pytest.mark.finetuning
 def test_a_mistake_in_a_task_s_file_is_one_sentence(source, changes, message, tmp_path):
     if source is not None:
         (tmp_path / "mine.py").write_text(source)

@@ -11,6 +11,7 @@ from crossover_jax import trainer
 EXAMPLE = pathlib.Path(__file__).parents[3] / "examples" / "tasks" / "text_task.py"
 
 
+@pytest.mark.finetuning
 def test_the_example_learns_what_can_be_known_of_packed_documents_and_no_more(tmp_path):
     # A document is one of four letters, and a random one of eight that fills the rest of it.
     rng = np.random.default_rng(0)
@@ -27,6 +28,7 @@ def test_the_example_learns_what_can_be_known_of_packed_documents_and_no_more(tm
     assert rows[-1]["train/loss"] == pytest.approx(np.log(8) / 7, rel=0.1)
 
 
+@pytest.mark.finetuning
 def test_text_must_be_named():
     with pytest.raises(ValueError, match="pass --data"):
         trainer.load_text(trainer.load_config(task=f"{EXAMPLE}:make_task"))
