@@ -53,6 +53,7 @@ def test_an_old_export_has_the_loss_on_its_card(old_loss, capsys):
 
 @pytest.mark.parametrize("name", ["0.4-nf4"])
 @pytest.mark.parametrize("merge", [False, True])
+@pytest.mark.finetuning
 def test_an_adapter_has_the_loss_of_its_run_and_its_card_defines_every_name(old_loss, merge, capsys):
     export.export("run", "out", merge=merge, evaluate=False)
     assert run_eval(capsys, "out")["loss"] == old_loss

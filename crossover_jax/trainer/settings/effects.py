@@ -200,7 +200,7 @@ def check_unread(config: Plan, task: Task, read_keys: Collection[str]) -> None:
     for key, value in given_values(config).items():
         is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
         if is_left_to_task(config, key) and key not in read_keys and not is_implied:
-            if key in tasks.SPLIT_KEYS:
+            if key in tasks.SPLIT_KEYS and not basis(config).stored:
                 raise tasks.make_unread_error(f"{format_flag(key)}={value}", config.task, key)
             problem = f"{format_flag(key)}={value} has no effect: the task {config.task} has not read it"
             if key.startswith(("dataset.", "model.", *ADDED_TASK_GROUPS, "label_smoothing")) and value is not None:

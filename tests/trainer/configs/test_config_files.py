@@ -58,6 +58,7 @@ def test_a_file_means_what_its_keys_mean_on_the_command_line(name, text, encodin
 
 
 @pytest.mark.parametrize("words", [["--config=lm"], ["--config=imagenet"], ["--task=mine.py"], ["--data=a.jsonl"]])
+@pytest.mark.finetuning
 def test_a_run_s_own_config_gives_that_run_again(words, tmp_path):
     recorded = as_json(parsed(*words))
     (tmp_path / "config.json").write_text(json.dumps(recorded))
@@ -113,6 +114,7 @@ def test_a_mistake_in_a_file_is_one_line(name, content, message, tmp_path):
         ("--model=mlp", "fashion_mnist", 0.1),
     ],
 )
+@pytest.mark.finetuning
 def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, tmp_path):
     for kind in ("llama", "resnet"):
         (tmp_path / kind).mkdir()
@@ -136,11 +138,13 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
         (["--config.micro_batches=3"], 1, 2, (1, 12, 3, 4)),
     ],
 )
+@pytest.mark.finetuning
 def test_sizes_that_are_left_open_fit_the_devices(words, hosts, devices, expected):
     config = fill_sizes(parsed("--config=finetune", *words), num_hosts=hosts, devices_per_host=devices)
     assert (config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size) == expected
 
 
+@pytest.mark.finetuning
 def test_a_run_is_refused_before_it_writes_into_its_own_data(tmp_path):
     with pytest.raises(ValueError, match=r"^`--workdir` must lie outside of the data in \., got"):
         train.train(parsed("--data=."), "below/run")

@@ -143,6 +143,7 @@ def test_a_build_refuses_an_unknown_device_and_two_wheels(accelerator, versions,
 
 
 @pytest.mark.tools
+@pytest.mark.finetuning
 def test_the_commands_for_cpus_make_an_environment_in_which_a_pods_command_trains(tmp_path, data_dir):
     """A new virtual environment stands in for the base image. Installs from the registry, which must be reachable."""
     context = tmp_path / "context"
