@@ -59,7 +59,7 @@ def with_muon(arm: Arm, learning_rate: float, steps: tuple[int, int] = (150, 300
 
 ARMS |= {
     "default_muon": with_muon(ARMS["default"], 0.032),
-    "auto_muon": with_muon(ARMS["auto"], 0.064),
+    "auto_muon": with_muon(ARMS["auto"], 0.032),
     "int8_muon": with_muon(ARMS["int8"], 0.032),
     "ddp_muon": with_muon(ARMS["ddp"], 0.032),
     "powersgd_muon": with_muon(ARMS["powersgd"], 0.032, (200, 400)),

@@ -19,12 +19,14 @@ class Advice(NamedTuple):
     candidates: tuple["Advice", ...] = ()  # from which it was chosen
 
 
-def format_call(exchange: Exchange, *, has_adam: bool) -> str:
+def format_call(exchange: Exchange, *, optimizer: str) -> str:
     """Write the library's shortest call that builds an exchange, from the optimizer `opt` or the learning rate `lr`.
 
-    >>> format_call(default_gossip(16, overlap=False), has_adam=True), format_call(default_gossip(4), has_adam=False)
-    ('crossover_adamw(lr, overlap=False)', 'with_crossover(opt)')
-    >>> format_call(Exchange("gossip", 4, "int4", stream=4), has_adam=False)
+    >>> format_call(default_gossip(16, overlap=False), optimizer="adamw")
+    'crossover_adamw(lr, overlap=False)'
+    >>> format_call(default_gossip(4), optimizer="muon"), format_call(default_gossip(4), optimizer="sgd")
+    ('crossover_muon(lr)', 'with_crossover(opt)')
+    >>> format_call(Exchange("gossip", 4, "int4", stream=4), optimizer="sgd")
     'advised(opt, plan.Exchange("gossip", 4, wire="int4", stream=4))'
     """
     n = exchange.num_workers
@@ -36,11 +38,11 @@ def format_call(exchange: Exchange, *, has_adam: bool) -> str:
         if exchange == default_gossip(n, overlap=exchange.overlap, stream=exchange.stream, rank=rank):
             options = ", overlap=False" * (not exchange.overlap) + f", stream={exchange.stream}" * (exchange.stream > 1)
             options += f", rank={rank}" * (rank is not None)
-            return f"crossover_adamw(lr{options})" if has_adam else f"with_crossover(opt{options})"
-    optimizer = f"gossip_adamw(lr, {n}, b2=0.999)" if has_adam and exchange.kind == "gossip" else "opt"
+            return f"with_crossover(opt{options})" if optimizer == "sgd" else f"crossover_{optimizer}(lr{options})"
+    inner = f"gossip_adamw(lr, {n}, b2=0.999)" if optimizer == "adamw" and exchange.kind == "gossip" else "opt"
     values = ((field, getattr(exchange, field.name)) for field in dataclasses.fields(exchange)[2:])
     options = "".join(f", {field.name}={value!r}" for field, value in values if value != field.default)
-    return f"advised({optimizer}, plan.Exchange({exchange.kind!r}, {n}{options}))".replace("'", '"')
+    return f"advised({inner}, plan.Exchange({exchange.kind!r}, {n}{options}))".replace("'", '"')
 
 
 def sent_in_a_run(params: float, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:

@@ -91,19 +91,19 @@ def default_gossip(
     return dataclasses.replace(gossip, reference="following", rank=rank, shares_moment=True)
 
 
-def list_exact_means(exchange: Exchange, shapes: Sequence[Shape], *, has_adam: bool) -> list[float]:
-    """List the bytes of the blocking all-reduces beside gossip: of the low-rank mean, and of Adam."""
+def list_exact_means(exchange: Exchange, shapes: Sequence[Shape], *, optimizer: str) -> list[float]:
+    """List the bytes of the blocking all-reduces beside gossip: of the low-rank mean, and of the optimizer."""
     rank = default_rank(shapes, exchange.num_workers) if exchange.rank is None else exchange.rank
     if exchange.reference == "following":
-        return [default_all_reduce_bytes(shapes, rank, exchange.num_workers, has_adam=has_adam)]
+        return [default_all_reduce_bytes(shapes, rank, exchange.num_workers, optimizer=optimizer)]
     sizes = 2 * [low_rank_bytes(shapes, rank) / 2] if rank else []
-    return [*sizes, measurement_bytes(shapes)] if has_adam and exchange.shares_moment else sizes
+    return [*sizes, measurement_bytes(shapes)] if optimizer == "adamw" and exchange.shares_moment else sizes
 
 
-def count_sent_bytes(exchange: Exchange, params: float, shapes: Sequence[Shape], *, has_adam: bool) -> float:
+def count_sent_bytes(exchange: Exchange, params: float, shapes: Sequence[Shape], *, optimizer: str) -> float:
     """Count the bytes that a worker sends in an average step.
 
-    >>> count_sent_bytes(Exchange("allreduce", 4, "bfloat16"), 100, [(100,)], has_adam=True)
+    >>> count_sent_bytes(Exchange("allreduce", 4, "bfloat16"), 100, [(100,)], optimizer="adamw")
     300.0
     """
     ring = 2 * (exchange.num_workers - 1) / exchange.num_workers
@@ -116,5 +116,5 @@ def count_sent_bytes(exchange: Exchange, params: float, shapes: Sequence[Shape],
         model = ALL_BYTES[exchange.wire or "float32"] * params
     if exchange.kind == "allreduce":
         return ring * model
-    exact_means = list_exact_means(exchange, shapes, has_adam=has_adam)
+    exact_means = list_exact_means(exchange, shapes, optimizer=optimizer)
     return exchange.peers * model / exchange.stream / exchange.every + ring * sum(exact_means)

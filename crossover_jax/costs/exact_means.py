@@ -116,16 +116,22 @@ def count_adam_statistics(shapes: Sequence[Shape]) -> int:
     return (NUM_PROJECTIONS + 2) * len(shapes) + _count_sums(shapes) + 1
 
 
-def default_all_reduce_bytes(shapes: Sequence[Shape], rank: int, num_workers: int, *, has_adam: bool) -> int:
+def _count_muon_statistics(shapes: Sequence[Shape]) -> int:
+    """Count the numbers that Muon posts. Shapes do not tell tables from hidden matrices, so all count as the latter."""
+    vectors = [shape for shape in shapes if len(shape) < 2]
+    return (STEP_PROJECTIONS + 1) * (len(shapes) - len(vectors)) + 1 + count_adam_statistics(vectors)
+
+
+def default_all_reduce_bytes(shapes: Sequence[Shape], rank: int, num_workers: int, *, optimizer: str) -> int:
     """Count the bytes in the one all-reduce of the default gossip.
 
-    It has the low-rank mean and the next spans, each worker's grid and checksum for each leaf, and Adam's statistics.
+    It has the low-rank mean and the next spans, each worker's grid and checksum for each leaf, and the statistics
+    of the `optimizer`, if that is "adamw" or "muon".
     """
     whole = sum(math.prod(shape) for shape in shapes if rank and is_averaged_whole(shape, rank))
     figures = num_workers * (2 * len(shapes) + 1) + 3
-    return PROJECTION_BYTES * (
-        whole + math.ceil(1.5 * count_spans(shapes, rank)) + figures + has_adam * count_adam_statistics(shapes)
-    )
+    statistics = {"adamw": count_adam_statistics(shapes), "muon": _count_muon_statistics(shapes)}.get(optimizer, 0)
+    return PROJECTION_BYTES * (whole + math.ceil(1.5 * count_spans(shapes, rank)) + figures + statistics)
 
 
 def assume_shapes(params: float) -> list[Shape]:

@@ -111,7 +111,7 @@ class _Workload(NamedTuple):
     shapes: Sequence[Shape]
     inside: float = 0.0
     micro_batches: int = 1
-    has_adam: bool = False
+    optimizer: str = "sgd"
 
     @property
     def work(self) -> float:
@@ -171,7 +171,7 @@ def recommend(
         raise ValueError(f"`kinds` must list some of {', '.join(KINDS)}, got {kinds!r}.")
     shapes = shapes or assume_shapes(params)
     num_parts = 1 if micro_batches is None else micro_batches
-    workload = _Workload(params, compute, link, shapes, inside, num_parts, has_adam=optimizer == "adamw")
+    workload = _Workload(params, compute, link, shapes, inside, num_parts, optimizer)
     work = workload.work
     overlaps = (False, True) if overlap and micro_batches is not None else (False,)
     forms = [(wire, each) for each in overlaps for wire in ("float32", "bfloat16")] + [("int8", False)] * int8_allreduce
@@ -204,14 +204,14 @@ def recommend(
 
 def _advise(exchange: Exchange, workload: _Workload) -> Advice:
     """Derive the call and the costs of an exchange."""
-    shapes, has_adam = workload.shapes, workload.has_adam
+    shapes, optimizer = workload.shapes, workload.optimizer
     step = _predict_step(exchange, workload)
-    for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam):
+    for num_bytes in list_exact_means(exchange, shapes, optimizer=optimizer):
         step += allreduce_seconds(num_bytes, exchange.num_workers, workload.link)
-    sent = count_sent_bytes(exchange, workload.params, shapes, has_adam=has_adam)
+    sent = count_sent_bytes(exchange, workload.params, shapes, optimizer=optimizer)
     reason = f"{describe_exchange(exchange)} makes a step {step / workload.work:.3g} times as long as its compute."
     return Advice(
-        exchange, format_call(exchange, has_adam=has_adam), step, sent, reason, predict_steps(exchange, shapes)
+        exchange, format_call(exchange, optimizer=optimizer), step, sent, reason, predict_steps(exchange, shapes)
     )
 
 
@@ -239,7 +239,7 @@ def describe_exchange(exchange: Exchange) -> str:
     if exchange.kind != "gossip":
         return f"An exchange in {exchange.wire} after every {exchange.every} steps"
     amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
-    mean = "" if exchange.rank == 0 else ", with a low-rank mean,"
+    mean = ", with a low-rank mean," if exchange.rank != 0 else ", with shared statistics," * exchange.shares_moment
     return f"{'Overlapped' if exchange.overlap else 'Blocking'} gossip of {amount} in {exchange.wire}{mean}"
 
 

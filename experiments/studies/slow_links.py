@@ -54,7 +54,7 @@ class Arm(NamedTuple):
         if self.method in (LOCAL, DILOCO):
             exchange = Exchange("diloco" if self.method == DILOCO else "allreduce", n, every=self.period)
         params = sum(map(math.prod, shapes))
-        sent = count_sent_bytes(exchange, params, shapes, has_adam=True) / params
+        sent = count_sent_bytes(exchange, params, shapes, optimizer="adamw") / params
         return sent / self.period if self.method == LOCAL else sent
 
 

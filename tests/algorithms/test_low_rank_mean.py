@@ -144,7 +144,7 @@ def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num
     sent = count(cj.crossover_adamw(1e-3))
     assert sent == pytest.approx(size * (1 - num_workers % 2 / num_workers) + means + grids_and_checksums, rel=0.01)
     assert sent == pytest.approx(
-        count_sent_bytes(plan.default_gossip(num_workers), size, shapes, has_adam=True), rel=0.02
+        count_sent_bytes(plan.default_gossip(num_workers), size, shapes, optimizer="adamw"), rel=0.02
     )
     # The rank leaves room for Adam's projections. The sums of its moments are sent in any case.
     sums = 2 * (num_workers - 1) / num_workers * 4 * sum(map(sum, shapes))

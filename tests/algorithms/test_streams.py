@@ -39,8 +39,18 @@ def test_it_sends_the_counted_bytes(num_workers, stream):
     state = jax.eval_shape(tx.init, params)
     sent = wire_bytes(lambda *args: tx.update(*args, step=0), params, state, params, num_workers=num_workers)
     exchange = default_gossip(num_workers, stream=stream)
-    assert sent == pytest.approx(count_sent_bytes(exchange, 2**25, shapes, has_adam=True), rel=0.01)
+    assert sent == pytest.approx(count_sent_bytes(exchange, 2**25, shapes, optimizer="adamw"), rel=0.01)
     assert 1 / stream < sent / 2**25 < 1 / stream + 0.2
+
+
+def test_muon_s_statistics_are_counted_too():
+    shapes = [(64, 64), (64, 224), (224, 64), (64,)]
+    params, tx = [jax.ShapeDtypeStruct(x, jnp.float32) for x in shapes], cj.crossover_muon(0.1, stream=4)
+    state, size = jax.eval_shape(tx.init, params), sum(x.size for x in params)
+    sent = wire_bytes(lambda *args: tx.update(*args, step=0), params, state, params, num_workers=4)
+    assert sent == pytest.approx(
+        count_sent_bytes(default_gossip(4, stream=4), size, shapes, optimizer="muon"), rel=0.01
+    )
 
 
 @pytest.mark.parametrize("name", slow_except(list(problems.PROBLEMS), "recommender"))

@@ -331,7 +331,7 @@ def test_only_messages_and_metrics_cross_workers_and_no_copy_is_unused(tmp_path)
     assert found["sent"].keys() == {"all-to-all", "all-reduce"}
     assert 1 <= found["sent"]["all-to-all"] / found["parameters"] < 1.01  # int8
     shapes = [tuple(shape) for shape in found["shapes"]]
-    means = default_all_reduce_bytes(shapes, 0, 4, has_adam=True) + 4 * (NORM_PROJECTIONS + 2)
+    means = default_all_reduce_bytes(shapes, 0, 4, optimizer="adamw") + 4 * (NORM_PROJECTIONS + 2)
     assert 0 < found["sent"]["all-reduce"] - 1.5 * means < 200  # the metrics
     assert found["sums"] == 1  # clipping has none of its own
     assert found["primitives"] == ["all_to_all", "psum"]  # workers do not agree on the step by a `pmax`

@@ -144,8 +144,8 @@ WIRE_BYTES = {
     "sgp": lambda: MODEL_BYTES,
     "crossover": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7),  # 7 equal segments, the last one padded
     "crossover_phases": lambda: 4 * 3 * math.ceil(sum(SEGMENTS) / 3),
-    # Codes for three peers, and an all-reduce of each worker's grids and checksums.
-    "crossover_overlap": lambda: 3 * 14 * math.ceil(sum(SEGMENTS) / 14) + 2 * (N - 1) / N * 4 * (N * 9 + 3),
+    # Codes for one peer, and an all-reduce of each worker's grids and checksums.
+    "crossover_overlap": lambda: 14 * math.ceil(sum(SEGMENTS) / 14) + 2 * (N - 1) / N * 4 * (N * 9 + 3),
     "multi_gossip": lambda: 3 * int8_bytes(3),
     "crossover_paper": lambda: MODEL_BYTES,
     "outer": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7) / 16,  # after each 16 steps
