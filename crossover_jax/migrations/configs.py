@@ -24,16 +24,18 @@ UNRECORDED = {
     "crossover_overlap.all_pairs": False,
     "diloco.refuse_outliers": False,
 }
-# The keys whose default has changed: today's, and the settings of the runs that read them.
-NEW_DEFAULTS: Mapping[str, tuple[Any, Values]] = {
-    "crossover.all_pairs": (True, {"algorithm": "crossover", "crossover.during": True}),  # after version 0.12
-    "crossover_overlap.all_pairs": (True, {"algorithm": "crossover_overlap"}),
-    "diloco.refuse_outliers": (True, {"algorithm": "diloco"}),
-    "muon.version": (2, {}),
-    "checkpoint.every": (-1, {}),  # after version 0.13
-    "crossover_overlap.peers": (1, {"algorithm": "crossover_overlap"}),
-    "gossip_adamw.b2": (0.95, {"optimizer": "gossip_adamw"}),
-    "oracle_adamw.b2": (0.95, {"optimizer": "oracle_adamw"}),
+# The keys whose default has changed: the earlier one, today's, and the settings of the runs that read them.
+NEW_DEFAULTS: Mapping[str, tuple[Any, Any, Values]] = {
+    # After version 0.12
+    "crossover.all_pairs": (False, True, {"algorithm": "crossover", "crossover.during": True}),
+    "crossover_overlap.all_pairs": (False, True, {"algorithm": "crossover_overlap"}),
+    "diloco.refuse_outliers": (False, True, {"algorithm": "diloco"}),
+    "muon.version": (1, 2, {}),
+    # After version 0.13
+    "checkpoint.every": (100, -1, {}),
+    "crossover_overlap.peers": (3, 1, {"algorithm": "crossover_overlap"}),
+    "gossip_adamw.b2": (0.99, 0.95, {"optimizer": "gossip_adamw"}),
+    "oracle_adamw.b2": (0.99, 0.95, {"optimizer": "oracle_adamw"}),
 }
 GOSSIP = (
     "crossover",
@@ -61,8 +63,8 @@ def migrate_config(values: Values) -> dict[str, Any]:
     gossips = is_whole and config["algorithm"] in GOSSIP and config["num_workers"] != 1
     if gossips and config["optimizer"] in ("adamw", "muon"):
         config.setdefault(f"{config['optimizer']}.plain", True)
-    for key, (default, settings) in NEW_DEFAULTS.items():
-        if key in config and any(config.get(name, value) != value for name, value in settings.items()):
+    for key, (earlier, default, settings) in NEW_DEFAULTS.items():
+        if config.get(key) == earlier and any(config.get(name, value) != value for name, value in settings.items()):
             config[key] = default  # a run must leave the keys that it does not read at their defaults
     return config
 
@@ -77,7 +79,7 @@ def migrate_origins(content: Values) -> dict[str, Any]:
     """Migrate the content of an origins.json, as `migrate_config` does the config.json beside it."""
     values = migrate_config({key: entry.get("value") for key, entry in content["keys"].items()})
     keys = {RENAMED.get(key, key): entry for key, entry in content["keys"].items() if key not in REMOVED}
-    for key, (default, _) in NEW_DEFAULTS.items():
+    for key, (_, default, _) in NEW_DEFAULTS.items():
         if key in keys:
             keys[key] = keys[key] | {"value": values[key]}
             original = keys[key].get("replaced", keys[key])

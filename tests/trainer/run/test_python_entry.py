@@ -164,7 +164,7 @@ def test_an_earlier_default_in_a_file_counts_only_where_the_run_reads_it(key, ea
         (tmp_path / "config.json").write_text(json.dumps(settings))
         return as_json(make_request(trainer.load_config(tmp_path / "config.json")))[key]
 
-    assert read_back({key: earlier, **NEW_DEFAULTS[key][1]}) == earlier
+    assert read_back({key: earlier, **NEW_DEFAULTS[key][-1]}) == earlier
     assert read_back({key: earlier, "algorithm": "allreduce"}) == flat_settings(default.get_config())[key] != earlier
 
 
