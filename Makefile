@@ -155,7 +155,7 @@ race race-peers race-many: RUN := race
 race: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR)
 
-# The same beside PyTorch's DDP, PowerSGD, local SGD and Decent-DP, with two seeds, about an hour.
+# The same beside PyTorch's DDP, PowerSGD, local SGD and Decent-DP, also with Muon, with two seeds: 90 minutes.
 race-peers: .venv/for-peers
 	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) peers
 

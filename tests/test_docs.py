@@ -430,9 +430,9 @@ def figures_of_benchmarks():
     (default_run,) = results("default_run")
     yield f"{100 * default_run['accuracy']:.0f} %"
     rows = csv_rows.read(ROOT / "benchmarks/network/results/race.csv")
-    rival = race.seconds_to_target(rows, "local_sgd", 12.5).mean()
-    for arm in ("auto", "default"):
-        yield f"{race.seconds_to_target(rows, arm, 12.5).mean() / rival:.2f}"
+    for arms in (("auto_muon", "local_sgd_muon"), ("default_muon", "local_sgd_muon"), ("default", "local_sgd")):
+        ours, rival = (race.seconds_to_target(rows, arm, 12.5).mean() for arm in arms)
+        yield f"{ours / rival:.2f}"
     yield f"{np.mean([row['mbit'] for row in rows if row['link'] == 12.5]):.0f} Mbit/s"
 
 

@@ -1,7 +1,7 @@
 """Time to the same held-out loss between hosts with limited links: the trainer's default against its rivals.
 
     python -m benchmarks.race --out runs/race          # four hosts, against our int8 AllReduce; `make race`
-    python -m benchmarks.race --out runs/race peers    # all arms, with two seeds; needs the extra `peers`
+    python -m benchmarks.race --out runs/race peers    # all arms, also with Muon, two seeds; needs the extra `peers`
     python -m benchmarks.race --out runs/race many     # 16 hosts and a wider decoder, against our int8 AllReduce
 
 It needs Linux, idle cores, and either root or user namespaces. The same command resumes. benchmarks/README.md has the
