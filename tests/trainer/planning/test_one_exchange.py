@@ -5,11 +5,13 @@ import dataclasses
 import io
 import math
 import re
+from functools import partial
 from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
@@ -122,6 +124,8 @@ def test_flags_call_and_link_send_the_same_messages_and_the_predicted_bytes(
     assert sent == pytest.approx(float(size) * {"B": 1, "MB": 1e6, "GB": 1e9}[unit], rel=0.02)
 
     names = vars(cj) | {"lr": 0.1, "opt": make_optimizer(by_flags, num_steps=10, roles=ROLES)}
+    stacked = {"w": optax.contrib.MuonDimensionNumbers(1, 2)}  # as optax's Muon needs for a stack of matrices
+    names["crossover_muon"] = partial(cj.crossover_muon, muon_weight_dimension_numbers=stacked)
     with set_temporarily(marks.ARE_NEEDED, False):  # they guard users' loops, and the trainer has none
         called = eval(call, names)
         if not isinstance(called, cj.Algorithm):
