@@ -3,6 +3,7 @@
 import json
 
 from crossover_jax.__main__ import COMMANDS
+from crossover_jax.trainer import load_config
 from tests.test_released import LAST, RELEASED, is_kept
 
 OFFERED = json.loads((RELEASED / f"trainer_{LAST}.json").read_text())
@@ -15,4 +16,6 @@ def test_the_released_flags_are_there():
 
 
 def test_the_functions_take_the_released_arguments():
-    assert [entry for entry in OFFERED["names"] if not is_kept(entry)] == []
+    # `load_config` takes an extension's flag among its further keys.
+    assert [entry for entry in OFFERED["names"] if not is_kept(entry.replace(" lora=None,", ""))] == []
+    assert [load_config("finetune", lora=rank).lora.rank for rank in (4, None)] == [4, None]
