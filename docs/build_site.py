@@ -7,6 +7,8 @@ nowhere are errors. Needs `pip install '.[docs]'`, but not the trainer's package
 """
 
 import ast
+import importlib
+import inspect
 import pathlib
 import posixpath
 import re
@@ -194,7 +196,7 @@ def reference() -> str:
 
 
 def entry(name: str, module: str) -> str:
-    source = (ROOT / f"{module.replace('.', '/')}.py").read_text()
+    source = inspect.getsource(importlib.import_module(module))
     tree = ast.parse(source)
     homes = {alias.name: x.module for x in tree.body if isinstance(x, ast.ImportFrom) for alias in x.names}
     for node in tree.body:
