@@ -288,6 +288,8 @@ def test_no_module_imports_itself_by_way_of_others():
 # The core and its extensions
 
 FOLDERS = [extension.folder.name for extension in EXTENSIONS]
+CORE = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+CORE = [path for path in CORE if part_of(path) not in (*FOLDERS, "migrations") and path != TABLE]
 # By which a file would speak of an extension: its name, its flags, its group of keys, or the package that it wraps.
 NAMES = {"islands": "island", "sweeps": "sweep", "finetuning": r"finetuning|--lora|\blora\.\w|import.*huggingface"}
 
@@ -304,10 +306,23 @@ def test_only_an_extension_imports_itself_even_lazily():
 
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_no_file_of_the_core_names_an_extension(folder):
-    files = [path for path in PACKAGE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    core = [path for path in files if part_of(path) not in (*FOLDERS, "migrations") and path != TABLE]
-    naming = [path for path in core if re.search(NAMES[folder], f"{path.name} {path.read_text()}", re.IGNORECASE)]
+    naming = [path for path in CORE if re.search(NAMES[folder], f"{path.name} {path.read_text()}", re.IGNORECASE)]
     assert not naming
+
+
+def test_no_further_file_of_the_core_speaks_of_hugging_face_or_lora():
+    words = re.compile(r"hugging ?face|(?<![a-z])lora(?![a-z])", re.IGNORECASE)
+    assert {path.relative_to(PACKAGE).as_posix() for path in CORE if words.search(path.read_text())} == {
+        # They pass on the Hub's token and cache.
+        *(f"trainer/launch/templates/{name}" for name in ("Dockerfile", "by_hand.sh", "openmpi.sh", "tpu_pod.sh")),
+        *(f"trainer/launch/templates/{name}.yaml" for name in ("indexed_job", "jobset", "jobset_tpu")),
+        *("trainer/launch/templates/slurm.sbatch", "trainer/launch/constraints.txt"),
+        # These mean the adapters of a user's own model, the package `datasets`, other trainers' flags, or --model.
+        *("_jaxpr/roles.py", "_jaxpr/weight_flow.py", "algorithms/presets.py", "algorithms/transforms.py"),
+        *("exchange/mixing.py", "trainer/settings/task_summary.py", "trainer/tasks/nnx.py"),
+        *(f"trainer/data/{name}.py" for name in ("containers", "examples", "pipelines", "split_names")),
+        *("commands/foreign_flags.py", "commands/plain_flags.py"),
+    }
 
 
 def test_the_islands_library_and_upper_folders_import_only_what_they_may():

@@ -15,9 +15,9 @@ COLOURS |= {"ddp": "#d9532b", "powersgd": "#e0a020", "decent": "#2a9d6f", "local
 
 
 def draw(rows: Sequence[Row], path: pathlib.Path) -> None:
-    title = f"A small decoder on {rows[0]['hosts']} emulated CPU hosts" + "; dashed lines have Muon" * any(
-        row["arm"].endswith("_muon") for row in rows
-    )
+    title = f"A small decoder on {rows[0]['hosts']} emulated CPU hosts"
+    if any(row["arm"].endswith("_muon") for row in rows):
+        title += "; dashed lines have Muon"
     links = list_values(rows, "link")
     with svg.plain_style(font_size=13):
         figure = svg.figure_of_size(900, 640, ground="white")

@@ -251,6 +251,7 @@ def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, mo
     plan = json.loads((tmp_path / "a/sweep.json").read_text())
     (tmp_path / "a/sweep.json").write_text(json.dumps(plan | {"tunes_by_last_score": True}))  # up to version 0.13
     assert read_sweep(tmp_path / "a").chosen_rate(arm) == 0.3
+    assert main(["report", "a"]) == 0
 
 
 @pytest.mark.slow
