@@ -36,6 +36,7 @@ from tests.trainer.helpers import Service, override_config, read_scalars, sigter
 # What the trainer makes of the preset's AdamW under gossip.
 CORRECTED = {
     "optimizer": "gossip_adamw",
+    "gossip_adamw.b2": 0.99,
     "gossip_adamw.weight_decay": 0.1,
     "adamw.b2": 0.95,
     "adamw.weight_decay": 5e-4,
