@@ -74,4 +74,4 @@ from crossover_jax.workers.state import (
 )
 from crossover_jax.workers.step import per_worker
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"

@@ -20,7 +20,7 @@ from crossover_jax.migrations.pickles import Unpickler
 from tests.released import pickles
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13"]
+VERSIONS = [f"0.{minor}" for minor in range(1, 15)]
 LAST = VERSIONS[-1]
 
 

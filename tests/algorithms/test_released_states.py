@@ -13,6 +13,7 @@ from tests.released.archives import unpack_archive
 
 STATES = [(archive, name) for archive, names in make.OWN_STATES.items() for name in names]
 UNCHANGED = [("0.13-own-states", "gossip_adamw"), ("0.13-more-states", "pure")]
+UNCHANGED += [state for state in STATES if state[0] == "0.14-own-states"]
 CONVERTED = [state for state in STATES if state not in UNCHANGED and state[1] != "muon"]
 
 

@@ -7,7 +7,7 @@ from tests.released import members
 from tests.released.archives import unpack_archive
 
 
-@pytest.mark.parametrize("version", ["0.8", "0.9", "0.10", "0.11", "0.12", "0.13"])
+@pytest.mark.parametrize("version", ["0.8", "0.9", "0.10", "0.11", "0.12", "0.13", "0.14"])
 def test_a_member_resumes_with_the_outer_state_that_it_saved(version, tmp_path):
     unpack_archive(members.HERE / f"{version}-member.tar.xz", tmp_path)
     saved = dict(np.load(tmp_path / "saved.npz"))

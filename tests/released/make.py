@@ -31,9 +31,9 @@ KEPT_STEP = 3
 NUM_DEVICES = 4
 REPORT_PAGES = ("report.html", "report.pdf")
 
-_SHORT = "--config.steps=6 --config.log_every=1 --config.checkpoint.every=3 --config.checkpoint.keep=9"
+SHORT = "--config.steps=6 --config.log_every=1 --config.checkpoint.every=3 --config.checkpoint.keep=9"
 _IMAGES = (
-    f"experiments/train.py --config=experiments/configs/fashion_mnist.py --workdir=run {_SHORT} --config.num_workers=4 "
+    f"experiments/train.py --config=experiments/configs/fashion_mnist.py --workdir=run {SHORT} --config.num_workers=4 "
     "--config.batch_size=32 --config.dataset.train_split=train[:96] --config.dataset.eval_split=test[:64] "
     "--config.eval_batch_size=64 --config.model.options.width=1"
 )
@@ -46,7 +46,7 @@ _TEXT = (
 COMMANDS = {
     "0.1-images": f"{_IMAGES} --config.optimizer.name=adamw --config.optimizer.learning_rate=0.01 "
     "--config.optimizer.beta2=0.99 --config.algorithm.segments=4",
-    "0.1-text": f"experiments/train.py --config=experiments/configs/decoder.py --workdir=run {_SHORT} {_TEXT} "
+    "0.1-text": f"experiments/train.py --config=experiments/configs/decoder.py --workdir=run {SHORT} {_TEXT} "
     "--config.simulate=yes --config.algorithm.name=crossover_paper --config.eval_every=0.2",
     "0.2-images": f"{_IMAGES} --config.optimizer=adamw --config.schedule.learning_rate=0.01 --config.clip_norm=1.0 "
     "--config.algorithm=outer --config.outer.every=2",
@@ -54,7 +54,7 @@ COMMANDS = {
     "--config.log_every=2 --config.checkpoint.keep=1 --config.simulate=yes --roster=roster --name=a --plain_text "
     "--found --patience=1 --pace_ms=50",
 }
-_TRAIN = f"-m crossover_jax train --workdir=run {_SHORT}"
+_TRAIN = f"-m crossover_jax train --workdir=run {SHORT}"
 _CHATS = "--model=base --data=chat.jsonl --config.dataset.sequence=64"
 _SITE = (
     "-m crossover_jax island --roster=roster --plain_text --pace_ms=50 --config.num_workers=2 --config.epochs=20 "
@@ -130,6 +130,11 @@ ON_FILES = {
     "0.13-adamw": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=adamw "
     "--config.clip_norm=1.0 --config.overlap=False",
     "0.13-muon": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=muon",
+    "0.14-adamw": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=adamw "
+    "--config.clip_norm=1.0 --config.crossover_overlap.stream=2",
+    "0.14-muon": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=muon",
+    "0.14-sgd": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=sgd "
+    "--config.overlap=False",
     "0.12-text": f"{_TRAIN} --model=base --data=notes.txt --config.dataset.sequence=16 --lora=2 --num_workers=2",
     # Today's reader splits the files of these two otherwise, and refuses those of the third.
     "0.4-misread": f"{_TRAIN} --model=base --data=talks --config.dataset.sequence=64 --lora=2 --config.num_workers=2",
@@ -165,6 +170,7 @@ OWN_STATES = {
     "0.12-own-states": ("crossover_adamw", "with_crossover", "gossip_adamw"),
     "0.13-own-states": ("crossover_adamw", "with_crossover", "gossip_adamw"),
     "0.13-more-states": ("clipped", "pure", "muon"),
+    "0.14-own-states": ("clipped", "with_crossover", "crossover_muon"),
 }
 # The command of a second island, which runs at the same time.
 PEERS = {

@@ -27,6 +27,7 @@ OPTIMIZERS = {
     "clipped": lambda: optax.chain(cj.clip_by_global_norm(1.0), cj.crossover_adamw(SCHEDULE)),
     "pure": lambda: cj.crossover_adamw(SCHEDULE, rank=0),
     "muon": lambda: cj.with_crossover(optax.contrib.muon(SCHEDULE)),  # up to version 0.13
+    "crossover_muon": lambda: cj.crossover_muon(SCHEDULE),
 }
 
 

@@ -16,6 +16,5 @@ def test_the_released_flags_are_there():
 
 
 def test_the_functions_take_the_released_arguments():
-    # `load_config` takes an extension's flag among its further keys.
-    assert [entry for entry in OFFERED["names"] if not is_kept(entry.replace(" lora=None,", ""))] == []
-    assert [load_config("finetune", lora=rank).lora.rank for rank in (4, None)] == [4, None]
+    assert [entry for entry in OFFERED["names"] if not is_kept(entry)] == []
+    assert [load_config("finetune", lora=rank).lora.rank for rank in (4, None)] == [4, None]  # an extension's flag

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.13 on a user's files open by their folders, resume, export and report."""
+"""Runs of versions 0.3 to 0.14 on a user's files open by their folders, resume, export and report."""
 
 import json
 import pathlib
@@ -134,7 +134,7 @@ def as_default_gossip(stored, prefix):
     slow_except(
         [name for name in ON_A_MESH if name not in REFUSED],
         *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.7-roles", "0.8-stream"),
-        *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream", "0.13-adamw"),
+        *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream", "0.13-adamw", "0.14-adamw"),
     ),
 )
 def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
@@ -157,7 +157,7 @@ def check_leaves(name, record, stored_like=lambda record, shapes: shapes):
 
     found = {key.removesuffix("/value"): leaf for key, leaf in make.by_name(state).items()}
     expected = as_documented(make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state"), record)
-    if has_default_gossip(config):
+    if has_default_gossip(config) and not name.startswith("0.14-"):
         expected = as_default_gossip(expected, "algorithm/" if record.single_replica else "algorithm/optimizer/")
         for key in [key for key in found if key.endswith("/noise")]:  # XLA adds in another order
             np.testing.assert_allclose(found[key], expected[key], atol=1e-5)
@@ -180,7 +180,7 @@ def check_leaves(name, record, stored_like=lambda record, shapes: shapes):
         RESUMABLE,
         *("0.3-task", "0.4-algorithm", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-muon", "0.7-muon", "0.7-roles"),
         *("0.8-stream", "0.9-overlap", "0.9-allreduce", "0.10-single-replica", "0.11-overlap", "0.12-overlap"),
-        *("0.13-adamw", "0.13-muon"),
+        *("0.13-adamw", "0.13-muon", "0.14-adamw"),
     ),
 )
 def test_the_workdir_alone_goes_on_without_a_jump(name, record):
