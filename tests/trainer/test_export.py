@@ -177,6 +177,12 @@ def test_a_worker_is_that_worker_bit_for_bit(i, mlp, tmp_path, test_set):
     )
 
 
+def test_a_run_without_an_adapter_is_not_merged(mlp, tmp_path):
+    with pytest.raises(ValueError, match=r"`--merge` must be left out for .*, which has no adapter"):
+        export.export(mlp.workdir, tmp_path / "out", merge=True)
+    assert not (tmp_path / "out").exists()
+
+
 def test_what_push_sum_trains_is_exported_without_its_bias(data_dir, tmp_path, monkeypatch, test_set):
     def pushed(optimizer, n, params, specs, **keys):
         return cj.push_sum(optimizer, topology.pull(n, 3, 1).transpose(), cj.whole(), topology.cycle(1, 3), specs=specs)
