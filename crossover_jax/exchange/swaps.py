@@ -41,7 +41,8 @@ class Swap:
         num_rounds, turn, part = len(self.partners), step // self.stream, step % self.stream
         multiple = 2 * self.stream * num_rounds
         vector = pack([vary(x, self.axis) for x in codes], -(-sum(x.size for x in codes) // multiple) * multiple)
-        segments = vector.reshape(self.stream, num_rounds, -1)[part]
+        # Indexing by brackets would warn of int64 if a segment has over 2**31 codes.
+        segments = lax.dynamic_index_in_dim(vector.reshape(self.stream, num_rounds, -1), part, keepdims=False)
         segments = jnp.where(is_current, segments, jnp.asarray(self.codec.blank, segments.dtype))
 
         # Slot k of round r holds the segment that meets its k-th peer there.

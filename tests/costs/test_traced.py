@@ -166,3 +166,12 @@ def test_random_keys_python_numbers_and_none_are_arguments_and_results():
 def test_a_collective_of_unknown_cost_is_refused():
     with pytest.raises(ValueError, match=r"knows ppermute, .* all_to_all, got reduce_scatter over axis"):
         wire_bytes(lambda x: jax.lax.psum_scatter(x, "worker"), jnp.zeros(4), num_workers=4)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_segment_too_long_for_int32_is_traced_without_a_warning(overlap):
+    params = {name: jax.ShapeDtypeStruct((2**15, 2**15), jnp.float32) for name in "abc"}
+    tx = cj.with_crossover(optax.sgd(0.1), overlap=overlap)
+    state = jax.eval_shape(tx.init, params)
+    assert 1 <= wire_bytes(tx.update, params, state, params, num_workers=2) / (3 * 2**30) < 1.01

@@ -88,6 +88,6 @@ def test_8b_from_scratch_sends_few_bytes_per_parameter_in_little_more_memory(hos
     gibibytes, eight_hosts = total_bytes(compiled.memory_analysis()) / GIB, links.read_rows()["crossover_overlap"]
     print(f"{gibibytes:.1f} GiB per GPU, {replay.compute_seconds:.3f} s of compute, bytes: {replay.sizes}")
     assert hides_its_only_message(launches, has_mean=True), launches
-    assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 5, 0)
+    assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 2, 0)
     assert sum(replay.sizes.values()) < max_bytes * int(eight_hosts["parameters"])
-    assert gibibytes < 32.2  # pure gossip of one peer takes 29.6 GiB with JAX 0.10, and the reference 1.9
+    assert gibibytes < 30  # pure gossip of one peer takes 29.6 GiB with JAX 0.10
