@@ -90,4 +90,4 @@ def test_8b_from_scratch_sends_few_bytes_per_parameter_in_little_more_memory(hos
     assert hides_its_only_message(launches, has_mean=True), launches
     assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 2, 0)
     assert sum(replay.sizes.values()) < max_bytes * int(eight_hosts["parameters"])
-    assert gibibytes < 30  # pure gossip of one peer takes 29.6 GiB with JAX 0.10
+    assert gibibytes < 30.3  # pure gossip of one peer takes 29.6 GiB with JAX 0.10
