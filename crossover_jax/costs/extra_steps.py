@@ -11,9 +11,9 @@ from crossover_jax.costs.exact_means import Shape, default_rank
 WORKERS = (8, 32)
 # Percent of extra steps with so many `WORKERS`, by the stream or period. `experiments/studies/slow_links.py` prints it.
 EXTRA_STEPS = {
-    "gossip": {1: (3, 4), 2: (6, 8), 4: (16, 17), 16: (31, 31)},
-    "gossip at half the rank": {4: (19, 26)},
-    "pure gossip": {1: (14, 35), 4: (36, 99), 16: (110, 532)},
+    "gossip": {1: (7, 8), 2: (7, 8), 4: (9, 11), 16: (27, 27)},
+    "gossip at half the rank": {4: (11, 19)},
+    "pure gossip": {1: (18, 39), 4: (30, 93), 16: (107, 529)},
     "DiLoCo": {5: (82, 116), 20: (97, 241)},
 }
 

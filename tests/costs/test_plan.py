@@ -296,11 +296,13 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --link 400gbit --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --link 400gbit --link-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 400gbit --link-us 20000", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --link 200gbit --link-us 20000", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 400gbit --link-us 200000", "--algorithm=crossover_overlap --config.mean_rank=0"),
-        ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 17gbit", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap --config.crossover_overlap.stream=2"),
         ("--workers 9 --link 50gbit", "--algorithm=crossover_overlap"),
-        ("--workers 9 --link 16gbit", "--algorithm=crossover_overlap"),
+        ("--workers 9 --link 16gbit", "--algorithm=crossover_overlap --config.crossover_overlap.stream=2"),
     ],
 )
 def test_the_flags_for_8b_from_scratch(given, flags, capsys):
@@ -382,7 +384,7 @@ def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
 
 def test_the_exact_means_are_counted_by_hand():
     link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
-    advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
+    advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes, kinds=["gossip"])
     assert advice.take == "crossover_adamw(lr)"
     all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (32 * 5 + 4) * 4  # and the grids
     assert advice.step == pytest.approx(4.0 + 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
