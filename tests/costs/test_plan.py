@@ -297,7 +297,7 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 400gbit --link-us 20000", f"{BFLOAT16} --config.allreduce.overlap=True"),
-        ("--workers 8 --link 200gbit --link-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 200gbit --link-us 40000", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 400gbit --link-us 200000", "--algorithm=crossover_overlap --config.mean_rank=0"),
         ("--workers 8 --link 17gbit", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap --config.crossover_overlap.stream=2"),
