@@ -115,6 +115,7 @@ def test_the_rehearsal_of_the_study_learns_and_keeps_no_result(tmp_path, capsys)
 def test_the_rehearsal_of_the_check_passes(names, tmp_path, request, monkeypatch, capsys):
     monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
     data = [f"--data_dir={request.getfixturevalue('real_data_dir')}"] if "images" in names else []
+    capsys.readouterr()  # what the fixture prints if it has to fetch the data
     assert check.main(["--rehearse", f"--out={tmp_path}", "--seconds=1200", *data, *names]) == 0
     output = capsys.readouterr().out
     assert output.startswith("A rehearsal on CPUs: nothing ran on a GPU")
