@@ -56,7 +56,7 @@ def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, mo
     launches, reported, gibibytes = compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch)
     assert hides_its_only_message(launches, has_mean=LINES[line].rank != 0), launches
     assert (reported.share, reported.queued) == (pytest.approx(1, abs=0.01), 0)
-    assert reported.messages <= 5  # gossip, the norm, Adam's statistics, and the two of the low-rank mean
+    assert reported.messages <= 2  # gossip, and one collective for all exact means
     blocking_over_hidden = 1 / reported.byte_share - 1  # a stream shortens only the hidden message
     assert blocking_over_hidden < (0.01 if LINES[line].rank == 0 else 0.03) * LINES[line].stream
     assert gibibytes < 64
