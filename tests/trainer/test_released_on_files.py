@@ -11,6 +11,7 @@ import jax
 import numpy as np
 import pytest
 import safetensors.numpy
+from packaging.version import Version
 
 import crossover_jax as cj
 from crossover_jax import trainer
@@ -157,7 +158,7 @@ def check_leaves(name, record, stored_like=lambda record, shapes: shapes):
 
     found = {key.removesuffix("/value"): leaf for key, leaf in make.by_name(state).items()}
     expected = as_documented(make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state"), record)
-    if has_default_gossip(config) and not name.startswith("0.14-"):
+    if has_default_gossip(config) and Version(name.partition("-")[0]) < Version("0.14"):
         expected = as_default_gossip(expected, "algorithm/" if record.single_replica else "algorithm/optimizer/")
         for key in [key for key in found if key.endswith("/noise")]:  # XLA adds in another order
             np.testing.assert_allclose(found[key], expected[key], atol=1e-5)
