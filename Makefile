@@ -198,7 +198,7 @@ durations: .venv/for-tests .venv/for-gpu-compiler
 	$(PYTEST) --tier=rest --store-durations
 
 # The library on the newest JAX: its quick tests that use JAX, and users' programs through every pass over jaxprs.
-NOT_FOR_NEWEST := trainer/|sweeps/|finetuning/|jaxpr/|topology/|test_(extras|architecture)|islands/test_(clock|fuzz|joining|ledger|hours)
+NOT_FOR_NEWEST := trainer/|sweeps/|finetuning/|jaxpr/|topology/|test_(extras|architecture|released_trainer)|islands/test_(clock|fuzz|joining|ledger|hours)
 test-newest: .venv/for-newest
 	$(NEWEST_PYTEST) --tier=quick $$(grep -Eo '^tests/[^:]+' tests/quick.txt | grep -Ev '^tests/($(NOT_FOR_NEWEST))' | uniq)
 	$(NEWEST_PYTEST) -m 'not slow and not tools' tests/jaxpr tests/workers/test_explicit_axes.py

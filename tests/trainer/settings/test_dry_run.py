@@ -47,6 +47,7 @@ def write_yaml(config, workdir=None):
     return text
 
 
+@pytest.mark.finetuning
 @pytest.mark.parametrize("command", slow_except(COMMANDS, *COMMANDS[:5], "--config=lm --config.model.options={}"))
 def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, monkeypatch, capsys):
     def settled(config):

@@ -1,4 +1,4 @@
-"""The trainer still has the functions and flags of the last release."""
+"""The trainer and its extensions still have the functions and flags of the last release."""
 
 import json
 
