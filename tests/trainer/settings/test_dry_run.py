@@ -15,7 +15,6 @@ from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.resolve import choose_devices
-from tests.cases import slow_except
 from tests.released import inputs
 from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits
@@ -23,13 +22,18 @@ from tests.trainer.settings.resolving import parse_command, settle
 
 COMMANDS = [
     "--task=line.py",
-    "--model=resnet8 --data=pets --num_workers=2 --config.model.options.image_size=8",
+    pytest.param(
+        "--model=resnet8 --data=pets --num_workers=2 --config.model.options.image_size=8", marks=pytest.mark.finetuning
+    ),
     "--config=lm --algorithm=crossover_overlap",
     "--task=line.py --num_workers=4 --link=2mbit",
     "--config=own.py",
-    "--config=lm --epochs=0.1 --num_workers=1",
+    pytest.param("--config=lm --epochs=0.1 --num_workers=1", marks=pytest.mark.slow),
     "--config=lm --config.model.options={}",
-    "--model=base --data=chat.jsonl --lora=2 --num_workers=2 --lr=1e-5",
+    pytest.param(
+        "--model=base --data=chat.jsonl --lora=2 --num_workers=2 --lr=1e-5",
+        marks=[pytest.mark.finetuning, pytest.mark.slow],
+    ),
 ]
 OWN = """
 from crossover_jax.trainer.configs import task
@@ -47,8 +51,7 @@ def write_yaml(config, workdir=None):
     return text
 
 
-@pytest.mark.finetuning
-@pytest.mark.parametrize("command", slow_except(COMMANDS, *COMMANDS[:5], "--config=lm --config.model.options={}"))
+@pytest.mark.parametrize("command", COMMANDS)
 def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, monkeypatch, capsys):
     def settled(config):
         return settle(config, *choose_devices(make_request(config), jax.devices()[:1])).config
